@@ -6,10 +6,11 @@
 #   make tables     write the tables of algorithms, of config fields and of `bagua-jax list`
 #   make trainers   run MaxText, levanter, kauldron, Keras and others; TRAINERS=keras runs one
 #   make docs       build the documentation site: docs/_build/index.html
-#   make test       lint, then run a sample of the tests of every part, in ten minutes
+#   make test       lint, then run the quick tests of every part, in ten minutes
+#   make test-ci    run the cases that CI has; ARGS=... passes options to pytest
+#   make test-all   run every test, before a release; continues where it stopped
 #   make test-core  run one part whole; also test-steps, test-processes, test-lab, test-release
-#   make test-all   lint, and run all five parts whole; ARGS=... passes options to pytest
-#   make test-ci    run the required cases, then further ones until LIMIT_S seconds are over
+#   make test-oracles  run the oracles with XLA's default flags, which other tests replace
 #   make test-gpu   compile for GPUs, without one: plans, overlap and memory traffic
 #   make test-data  run the manual's recipes for data, with Hugging Face's datasets
 #   make test-cluster  submit jobs to a real SLURM in namespaces; as root, after install-cluster
@@ -33,11 +34,14 @@ PLAN := $(VENV)/.installed-plan
 GPU := $(VENV)/.installed-gpu
 DATA := $(VENV)/.installed-data
 MPI := $(abspath $(VENV))/mpi
-# Two processes, because tracing and compiling use one core each.
+# For two cores: tracing and compiling use one each, and many tests wait.
 IN_TWO := -q -n 2 --dist worksteal
-# Orders the further cases, of which CI runs as many as it has time for: see tests/selection.py.
-COMMIT ?= $(shell git rev-parse --short=8 HEAD 2>/dev/null || date +%Y%m%d)
-LIMIT_S ?= 0
+IN_THREE := -q -n 3 --dist worksteal
+# With SET=ci, the target of a part runs only the cases that CI has.
+SET := all
+CASES = $(if $(filter ci,$(SET)),,--all) $(RESUME) $(ARGS)
+# Collecting only the files that have a mark saves time.
+marked = -m $(1) $$(grep -rlw --include='test_*.py' 'mark\.$(1)' tests | sort)
 
 # The parts of the tests, by what they protect. Each has the examples of its docstrings.
 PARTS := test-core test-steps test-processes test-lab test-release
@@ -50,7 +54,7 @@ test-processes: PATHS = $(call with-examples,asynchrony elastic processes)
 test-lab: PATHS = $(call with-examples,experiments theory virtual network) tests/notebooks \
     $(wildcard tests/test_benchmark*.py)
 test-release: PATHS = tests/compatibility tests/packaging \
-    $(patsubst %,tests/test_%.py,api_page ci come_from docs imports public readme recipes site trainers)
+    $(patsubst %,tests/test_%.py,api_page ci come_from docs imports public readme recipes sets site trainers)
 
 # Tests start hundreds of processes, and each would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -58,7 +62,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
 .PHONY: help demo published notebooks tables trainers docs test test-all test-ci test-gpu \
-    gpu-tests test-data data-tests test-cluster cluster-tests install-cluster \
+    test-oracles gpu-tests test-data data-tests test-cluster cluster-tests install-cluster \
     check fast users newest lint format clean $(PARTS)
 
 help:
@@ -73,19 +77,24 @@ published: $(EXPERIMENTS)
 	done
 
 test: lint
-	@echo 'This is a sample. `make test-all` runs every test, in one to three hours.'
-	$(BIN)/pytest $(IN_TWO) --doctest-modules --sample="" tests bagua_jax
+	@echo 'These are the quick tests. `make test-all` runs every test.'
+	$(BIN)/pytest $(IN_TWO) $(call marked,quick)
 
-# This scheduler keeps the order, so the required cases come first.
 test-ci: $(DEV)
-	@echo 'To repeat this order of cases: make test-ci COMMIT=$(COMMIT) LIMIT_S=$(LIMIT_S)'
-	$(BIN)/pytest -q -n 2 --dist load --maxschedchunk 40 --doctest-modules --rest=$(COMMIT) --seconds=$(LIMIT_S) $(ARGS) tests bagua_jax
+	$(BIN)/pytest $(IN_THREE) --doctest-modules $(ARGS) tests bagua_jax
 
 test-all:
-	@$(MAKE) --no-print-directory --keep-going lint $(PARTS)
+	@cluster=test-cluster; tests/cluster/slurm.sh check || cluster=; \
+	$(MAKE) --no-print-directory --keep-going RESUME=--resume \
+	    lint $(PARTS) test-oracles test-gpu test-data $$cluster \
+	&& { [ "$$cluster" ] || echo 'NOT RUN: make test-cluster, which needs root and SLURM.'; }
 
 $(PARTS): $(DEV)
-	$(BIN)/pytest $(IN_TWO) --doctest-modules --all $(ARGS) $(PATHS)
+	$(BIN)/pytest $(IN_THREE) --doctest-modules $(CASES) $(PATHS)
+
+test-oracles: $(DEV)
+	XLA_FLAGS= $(BIN)/pytest $(IN_TWO) $(CASES) tests/algorithms/test_equations.py \
+	    tests/primitives/test_compositions.py tests/experiments/test_runner_oracle.py
 
 # Uses a separate environment, because jax loads the CUDA plugin in every process. The two
 # tests for TPUs are skipped unless that environment also has the extra plan-tpu.
@@ -93,15 +102,14 @@ test-gpu:
 	@$(MAKE) --no-print-directory gpu-tests VENV=.venv-gpu
 
 gpu-tests: $(GPU)
-	JAX_PLATFORMS=cpu $(BIN)/pytest $(IN_TWO) -m plan $(ARGS) \
-	    $$(grep -rl --include='test_*.py' 'mark\.plan' tests)
+	JAX_PLATFORMS=cpu $(BIN)/pytest $(IN_TWO) $(CASES) $(call marked,plan)
 
 # In that environment too: datasets brings pyarrow, with which pandas behaves differently.
 test-data:
 	@$(MAKE) --no-print-directory data-tests VENV=.venv-gpu
 
 data-tests: $(DATA)
-	JAX_PLATFORMS=cpu $(BIN)/pytest -q tests/experiments/test_data_recipes.py
+	JAX_PLATFORMS=cpu $(BIN)/pytest -q $(CASES) tests/experiments/test_data_recipes.py
 
 install-cluster:
 	tests/cluster/slurm.sh install
@@ -113,19 +121,18 @@ test-cluster:
 # mpi4py has its own folder, so that all other tests run without it.
 cluster-tests: $(DEV)
 	test -d "$(MPI)/mpi4py" || $(BIN)/python -m pip install --quiet --target "$(MPI)" 'mpi4py>=4.1'
-	PYTHONPATH="$(MPI)" $(BIN)/pytest -q $(ARGS) tests/cluster/test_jobs.py
+	PYTHONPATH="$(MPI)" $(BIN)/pytest -q $(CASES) tests/cluster/test_jobs.py
 
 # Pyright uses one core, so the fast tests run at the same time.
 check: $(DEV)
 	@$(MAKE) --no-print-directory --jobs=2 lint fast
 
 fast: $(DEV)
-	$(BIN)/pytest -q -m fast $$(grep -rl --include='*.py' 'mark\.fast' tests)
+	$(BIN)/pytest -q $(call marked,fast)
 
 # Both always make a new environment. They are skipped only if there is no newer Python.
 users newest:
-	@echo 'To repeat this choice of cases: make $@ COMMIT=$(COMMIT)'
-	@.ci/as-users $@ $(COMMIT)
+	@.ci/as-users $@ $(SET)
 
 notebooks: $(DEV)
 	$(BIN)/python -m bagua_jax.experiments.studies

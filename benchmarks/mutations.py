@@ -1,8 +1,8 @@
 """Mutation tests: make one plausible mistake at a time, and see whether a test fails.
 
 Each mistake is made in a copy of the working tree. The tests that should notice it run
-there until the first one fails. CI runs that case for every commit, because
-``tests/selection.py`` reads the results. A mutation without a failing test is a gap.
+there until the first one fails. ``tests/test_sets.py`` reads the results, and checks
+that CI runs that case. A mutation without a failing test is a gap.
 
 ``python -m benchmarks.mutations`` runs all mutations, prints a table and writes
 ``benchmarks/results/mutations.json``. Given names of mutations, it runs only those and

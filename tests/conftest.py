@@ -1,4 +1,4 @@
-"""Set up all tests: eight host devices, strict rank promotion and test sampling."""
+"""Set up all tests: eight host devices, strict rank promotion and the sets of tests."""
 
 import gc
 import importlib
@@ -32,7 +32,6 @@ os.environ.setdefault(
 
 import jax
 import pytest
-import selection
 from hypothesis import HealthCheck, settings
 
 jax.config.update("jax_platforms", "cpu")  # a plugin may have imported jax before
@@ -55,26 +54,10 @@ settings.load_profile("any machine")
 collect_ignore = ["experiments/own_federated.py", "experiments/own_methods.py"]
 collect_ignore += ["cluster"]  # needs root and SLURM: make test-cluster
 
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    selection.add_options(parser)
+pytest_plugins = ["sets", "resuming"]
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("store_durations") and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(selection.Stopwatch())
-    if (seconds := config.getoption("seconds")) is not None:
-        config.pluginmanager.register(selection.Deadline(seconds))
-
-
-# Run before -k and -m are applied, so that they select from the chosen cases.
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list) -> None:
-    _skip_examples_without_nnx(items)
-    selection.thin_out(config, items)
-
-
-def _skip_examples_without_nnx(items: list) -> None:
+def pytest_collection_modifyitems(items: list) -> None:
     """Skip doctests that need flax.nnx if the installed jax breaks its import."""
     for item in items:
         is_example = isinstance(item, pytest.DoctestItem)

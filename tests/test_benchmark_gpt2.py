@@ -60,6 +60,7 @@ def facts(gpt2):
     }
 
 
+@pytest.mark.release_except("fsdp")
 @pytest.mark.parametrize("case", ["exact", "fsdp"])
 def test_exact_cases_have_the_loss_of_pytorch(gpt2, data, case, monkeypatch):
     """The expected value is that of Hugging Face's model under PyTorch's DDP."""
@@ -109,6 +110,7 @@ def test_tables_and_figure_are_made(gpt2, facts, tmp_path):
         assert file.read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.release
 def test_what_if_predicts_the_time_of_the_bytes_on_the_link(gpt2, facts):
     shapes = {"w": jax.ShapeDtypeStruct((5000, 5000), np.float32)}
     model = gpt2.advice.Model(shapes, 5000**2)
@@ -190,6 +192,7 @@ def test_a_background_case_is_timed_in_whole_rounds_from_a_merge(gpt2):
     ]
 
 
+@pytest.mark.release
 def test_lora_learns_through_loading_and_a_restore_with_every_way_in(data, monkeypatch):
     pytest.importorskip("orbax.checkpoint")
     lora = importlib.import_module("benchmarks.lora")

@@ -14,6 +14,7 @@ def load(monkeypatch):
     return lambda name: importlib.import_module(f"benchmarks.network.stages.{name}")
 
 
+@pytest.mark.release
 def test_the_pipeline_has_the_loss_and_the_gradient_of_the_whole_model(
     load, monkeypatch, tmp_path
 ):

@@ -18,6 +18,8 @@ from rich.console import Console
 from bagua_jax import planning
 from bagua_jax.experiments.runs._files.integrity import Journal
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def versus_ddp(monkeypatch):
@@ -81,6 +83,7 @@ def test_a_different_loss_curve_of_the_one_program_variant_is_reported(
     assert len(versus_ddp.differing(curves)) == found
 
 
+@pytest.mark.release
 def test_compute_time_is_predicted_for_a_step_split_into_several_programs():
     """The benchmark's prediction works; it uses private parts of `programs.split`."""
     program = """
@@ -239,6 +242,7 @@ def test_every_mutation_matches_the_source_and_is_recorded_as_caught(monkeypatch
     assert list(known["mutations"]) == list(mutations.MUTATIONS)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "exchange", ["bytegrad, feedback, in the scan", "streaming_diloco, 4 bits"]
 )
@@ -284,6 +288,7 @@ def test_the_ways_that_the_gpu_benchmark_compares_have_equal_results(gpu):
         np.testing.assert_allclose(others, [first] * 2, atol=1e-5)
 
 
+@pytest.mark.release
 def test_the_gpu_benchmark_runs_on_a_cpu(gpu):
     """Run the smallest size; a part in a subprocess is stopped when its time is up."""
     cut = gpu.start("updates", "tiny", minutes=0.001)

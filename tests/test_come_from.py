@@ -13,6 +13,8 @@ from jax.sharding import PartitionSpec as P
 import bagua_jax
 from bagua_jax import algorithms, compressors
 
+pytestmark = pytest.mark.quick
+
 TABLES = (Path(__file__).parents[1] / "docs" / "other_systems.md").read_text("utf-8")
 ROWS = re.findall(r"^\| [^|]*`[^|]*\| `([^|]*)` \|", TABLES, re.MULTILINE)
 NEED_MODELS = re.findall(r"\| `([^|]*)` \| needs \[`Models`\]", TABLES)
@@ -86,6 +88,7 @@ def test_every_table_row_has_a_line_that_a_test_below_traces():
     assert [line for line in ROWS if not line.startswith(starts)] == []
 
 
+@pytest.mark.release_except("exchange=powersgd*")
 @pytest.mark.parametrize("line", lines_of("exchange"))
 def test_an_exchange_returns_ordinary_gradients(line, workers, params, x):
     if line.startswith("exchanged("):
@@ -99,6 +102,7 @@ def test_an_exchange_returns_ordinary_gradients(line, workers, params, x):
     assert shapes(jax.eval_shape(grad_fn, params, x)[1]) == shapes(params)
 
 
+@pytest.mark.release_except("line10")
 @pytest.mark.parametrize("line", lines_of("local_training("))
 def test_local_training_returns_a_loss_for_each_worker(line, params, x):
     # Four of the eight devices: background=True needs the others.
@@ -112,6 +116,7 @@ def test_local_training_returns_a_loss_for_each_worker(line, params, x):
     assert (half.size,) in [out.shape for out in jax.tree.leaves(traced.out_info)]
 
 
+@pytest.mark.release_except("spread(zero_one_adam*")
 @pytest.mark.parametrize("line", lines_of("spread("))
 def test_a_spread_optimizer_keeps_the_shapes_of_parameters(line, workers, params, x):
     tx = evaluate(line, workers)

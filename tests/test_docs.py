@@ -49,6 +49,7 @@ PROGRAMS = [
 ]
 
 
+@pytest.mark.release_except("tutorials/*")
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_the_first_example_of_a_page_runs_in_a_fresh_python(name, tmp_path):
     code = blocks(name, "python")[0]
@@ -97,6 +98,7 @@ def test_a_page_that_makes_cpu_devices_also_chooses_the_cpu():
     assert pages and [k for k, x in pages.items() if "jax_platforms" not in x] == []
 
 
+@pytest.mark.release
 def test_quoted_error_messages_exist():
     """Check the first column of the table in errors.md; `...` replaces a value."""
     messages = []
@@ -164,6 +166,7 @@ def test_the_config_of_the_first_comparison_tutorial_is_valid(tmp_path):
     assert main(["run", str(tmp_path / "mine.yaml"), "--check"]) == 0
 
 
+@pytest.mark.release
 def test_the_own_task_guide_runs_and_trains_an_accurate_model(tmp_path):
     """Write the files of own_task.md and run its commands with one algorithm."""
     for text in blocks("own_task.md", "python") + blocks("own_task.md", "yaml"):

@@ -16,7 +16,7 @@ import pytest
 from bagua_jax._internal.system.extras import EXTRAS
 from bagua_jax.algorithms import REGISTRY
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 ROOT = Path(__file__).parents[1]
 # Functions that move data between workers in jax 0.10 and later: those of jax.lax,

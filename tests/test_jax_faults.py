@@ -236,6 +236,7 @@ x.sum().block_until_ready() if me else thread.join()
 MATCHES_BY_PROGRAM = VERSION == (0, 12, 1)
 
 
+@pytest.mark.release
 @fault(
     "_internal.workarounds.loaded_programs and elastic._compile_cache",
     when=MATCHES_BY_PROGRAM,
@@ -253,6 +254,7 @@ if start(lambda: total(x).block_until_ready(), int(sys.argv[3])).is_alive():
     run_two(["-c", TWO_PROCESSES + program], seconds, devices=1)
 
 
+@pytest.mark.release
 @fault("_internal.workarounds.decompositions", when=VERSION < (0, 12, 2), is_race=True)
 def test_batched_qrs_that_run_at_once_end():
     program = """

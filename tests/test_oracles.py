@@ -14,7 +14,7 @@ from oracles.codec import LEVELS, Rounding, bagua_codec, f32, minmax_uint8
 from oracles.scatter_reduce import bounds, c_lp_s, padded_partitions
 from table import ORACLES
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 RNG_SEED = 20210704
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 ROOT = Path(__file__).parents[1]
 LIST = Path(__file__).with_name("public_modules.txt")

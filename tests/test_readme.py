@@ -264,6 +264,7 @@ def test_the_first_program_uses_the_gpus_without_its_two_settings(tmp_path: Path
     assert (loss, devices) == (output_of(block).split()[1], "3")
 
 
+@pytest.mark.release
 def test_the_table_is_what_the_command_prints(tmp_path: Path):
     said = run(["bagua-jax", "run", "digits", "--no-figures"], tmp_path, "run digits")
     (table,) = (x.text for x in of("text") if "messages" in x.text)

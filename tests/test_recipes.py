@@ -70,6 +70,7 @@ def test_the_recipes_page_is_up_to_date_and_lists_every_program():
         assert written == PAGE["page"](file), "run `python docs/recipes`"
 
 
+@pytest.mark.release_except("jit", "nnx", "fsdp", "pmap_reinforcement")
 @pytest.mark.parametrize("name", [x for x in PAGE["ORDER"] if x != "gpt2"])
 def test_recipe_matches_the_plain_program(name, monkeypatch):
     """Losses match at every step up to rounding, and stay close with quantization."""
@@ -97,6 +98,7 @@ def test_recipe_matches_the_plain_program(name, monkeypatch):
         np.testing.assert_allclose(run(quantized), expected, rtol=rtol)
 
 
+@pytest.mark.release
 def test_gpt2_matches_the_plain_program(monkeypatch, tmp_path):
     """Run one layer of GPT-2 with Hugging Face's weights, if they can be downloaded."""
     for package in ("huggingface_hub", "safetensors", "tokenizers"):
@@ -123,6 +125,7 @@ def test_gpt2_matches_the_plain_program(monkeypatch, tmp_path):
         np.testing.assert_allclose(run(program), expected, rtol=1e-5)
 
 
+@pytest.mark.release
 def test_the_two_processes_recipe_prints_the_losses_of_the_plain_program(monkeypatch):
     """Two processes with two devices each print the losses of the plain program."""
     with socket.create_server(("localhost", 0)) as server:

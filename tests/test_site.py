@@ -8,9 +8,12 @@ import types
 import zlib
 from pathlib import Path
 
+import pytest
+
 from bagua_jax.algorithms import REGISTRY
 
 
+@pytest.mark.release
 def test_the_site_builds_without_warnings(tmp_path):
     docs = Path(__file__).parents[1] / "docs"
     sphinx = [sys.executable, "-m", "sphinx", "-W", "--keep-going", "-q", "-c", docs]

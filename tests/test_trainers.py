@@ -18,6 +18,7 @@ def load(monkeypatch):
     return lambda name: importlib.import_module(f"benchmarks.trainers.{name}")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("driver", "table", "name"),
     [

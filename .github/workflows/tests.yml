@@ -36,7 +36,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, test-gpu, test-data, newest]
+        target: [lint, test-oracles, test-gpu, test-data, newest]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6

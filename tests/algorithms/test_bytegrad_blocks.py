@@ -25,6 +25,7 @@ def averaged(x):
     return np.concatenate([rounded(np.mean([*map(rounded, p)], 0)) for p in parts])
 
 
+@pytest.mark.release_except("2")
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 def test_small_elements_and_zeros_arrive_as_in_numpy(n):
     rng = np.random.default_rng(n)

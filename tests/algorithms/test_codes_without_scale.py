@@ -83,6 +83,7 @@ def test_an_8_bit_cast_warns_once_and_suggests_blockwise(dtype):
     assert error is None
 
 
+@pytest.mark.release_except("bfloat16")
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
 def test_16_bit_casts_use_error_feedback_without_a_warning(dtype):
     with warnings.catch_warnings():
@@ -119,6 +120,7 @@ def test_small_gradients_underflow_to_zero_without_error_feedback(dtype):
     np.testing.assert_array_equal(u, 0)
 
 
+@pytest.mark.release_except("0.001-float8_e5m2")
 @every_format
 @pytest.mark.parametrize("share", [0.3, 0.01, 1e-3])
 def test_error_feedback_delivers_underflowing_gradients_in_jumps(dtype, share):

@@ -53,6 +53,7 @@ def test_every_algorithm_that_takes_a_compressor_has_a_row():
     assert {user.label for user in fits.USERS} == set(VERDICTS)
 
 
+@pytest.mark.release_except("marina")
 @by_label
 def test_a_custom_compressor_is_judged_by_its_declared_properties(user):
     expected = [WORDS[letter] for letter in VERDICTS[user.label].split()]
@@ -60,6 +61,7 @@ def test_a_custom_compressor_is_judged_by_its_declared_properties(user):
     assert found == expected
 
 
+@pytest.mark.release
 def test_the_compatibility_page_matches_the_generated_markdown():
     assert PAGE.read_text("utf-8") == fits.to_markdown()
 
@@ -92,6 +94,7 @@ def without_work(compressor):
     )
 
 
+@pytest.mark.release_except("zero_one_adam")
 @by_label
 def test_registered_compressors_get_the_verdict_of_their_class(user):
     # The fraction of each vector that is compressed.
@@ -173,8 +176,8 @@ LARGER = {
 }
 
 
+@pytest.mark.release
 @by_label
-@pytest.mark.sampled(4)
 def test_accepted_combinations_stay_bounded_and_others_warn_or_raise(user):
     verdicts = dict(zip(fits.CLASSES, VERDICTS[user.label].split(), strict=True))
     for kind, compressor in AT_WORK.items():
@@ -205,6 +208,7 @@ ONE_BIT = ("one_bit_adam", "zero_one_adam", "one_bit_lamb")
 PUBLISHED = {(name, "delta <= 0") for name in ONE_BIT}
 
 
+@pytest.mark.release_except("one_bit_adam")
 @pytest.mark.parametrize("name", ["choco_sgd", "diloco", "one_bit_adam"])
 def test_refused_compressors_really_diverge(name):
     """A refused compressor does diverge if false facts get it past the check."""
@@ -292,6 +296,7 @@ def test_a_second_compression_without_feedback_is_refused(plan):
     make(unsafe=True)
 
 
+@pytest.mark.release_except("8-nearest")
 @pytest.mark.parametrize("rounding", ["nearest", "stochastic"])
 @pytest.mark.parametrize("bits", [2, 3, 4, 8])
 def test_blockwise_errors_stay_within_the_declared_bound_per_element(bits, rounding):

@@ -18,8 +18,8 @@ def benchmark():
         yield importlib.import_module("benchmarks.compile")
 
 
+@pytest.mark.release_except("decentralized(topology=ring)")
 @pytest.mark.parametrize("name", COUNTED)
-@pytest.mark.sampled(6)
 def test_the_cost_per_leaf_does_not_exceed_its_record(devices, benchmark, name):
     """An extra leaf adds no more kernels than recorded, and at most 20 % more code.
 

@@ -36,13 +36,21 @@ def test_the_test_table_lists_every_registered_algorithm():
 
 
 def marked(row):
-    """Attach pytest marks to a row; extra configurations are only sampled."""
-    marks = [pytest.mark.fast] if row.id in FAST else []
-    if row.id not in ids(ONE_EACH):
-        marks.append(pytest.mark.sampled(4))
+    """Mark a row if `make check` runs it."""
+    marks = [pytest.mark.fast, pytest.mark.quick] if row.id in FAST else []
     return pytest.param(row, marks=marks, id=row.id)
 
 
+@pytest.mark.release_except(
+    "async_model_average-local_steps=2",
+    "bytegrad",
+    "bytegrad-block=128",
+    "decentralized",
+    "demo-learning_rate=0.015-topk=2",
+    "diloco-local_steps=3",
+    "gradient_allreduce",
+    "low_precision_decentralized",
+)
 @pytest.mark.parametrize("row", [marked(row) for row in ROWS])
 def test_every_algorithm_passes_check_algorithm(row):
     """Run the checks that users run on custom algorithms.
@@ -69,6 +77,7 @@ def test_every_algorithm_passes_check_algorithm(row):
     )
 
 
+@pytest.mark.release_except("scaffnew-local_steps=3")
 @every_row
 def test_cloudpickle_sends_an_algorithm_that_is_the_same_program(row):
     """joblib, Ray and Dask send work to other processes with cloudpickle."""
@@ -84,6 +93,7 @@ def test_cloudpickle_sends_an_algorithm_that_is_the_same_program(row):
         assert program(copy) == program(tx)
 
 
+@pytest.mark.release_except("sparse_loco*")
 @every_row
 def test_optax_map_params_finds_params_like_state(row):
     """map_params finds the state that is shaped like params; sharding rules need it."""
@@ -103,6 +113,7 @@ def test_optax_map_params_finds_params_like_state(row):
             np.testing.assert_array_equal(leaf, 7)
 
 
+@pytest.mark.release_except("streaming_diloco-local_steps=4-fragments=2")
 @every_algorithm
 def test_jax_infers_replicated_parameters_in_a_hierarchy(row):
     """With two nodes of four devices, JAX infers which parameters are replicated."""
@@ -134,6 +145,7 @@ def test_bytegrad_under_pmap_matches_simulated_workers():
     np.testing.assert_allclose(x[0], expected, atol=5e-3, rtol=0)
 
 
+@pytest.mark.release_except("decentralized-topology=complete")
 @pytest.mark.parametrize(
     "row", [r for r in ROWS if r.algorithm == "decentralized"], ids=lambda r: r.id
 )
@@ -158,6 +170,7 @@ def test_decentralized_without_gradients_converges_to_the_initial_mean(row):
 OPTIMIZERS = [row for row in ONE_EACH if row.is_optimizer]
 
 
+@pytest.mark.release_except("zero_one_adam*")
 @pytest.mark.parametrize("row", OPTIMIZERS, ids=ids(OPTIMIZERS))
 def test_a_learning_rate_can_be_injected(row):
     """An injected learning rate can change between steps without recompiling."""
@@ -188,6 +201,7 @@ def test_a_learning_rate_can_be_injected(row):
     assert np.abs(once).min() > 0
 
 
+@pytest.mark.release_except("gradient_allreduce")
 @every_algorithm
 def test_float_hyperparameters_can_be_injected_unless_documented_as_static(row):
     factory = alg.REGISTRY[row.algorithm].factory
@@ -216,6 +230,7 @@ def test_float_hyperparameters_can_be_injected_unless_documented_as_static(row):
 class TestRefusals:
     """Gradients that JAX has already summed over the workers are refused."""
 
+    @pytest.mark.release_except("*-probability=0.25")
     @pytest.mark.parametrize("row", EQUAL, ids=ids(EQUAL))
     def test_the_error_for_already_summed_gradients_names_algorithm_and_fix(self, row):
         workers, tx = Workers.devices(1), row.chain(AXIS)
@@ -230,6 +245,7 @@ class TestRefusals:
         assert row.algorithm in str(info.value)
         assert "bagua_jax.value_and_grad(loss_fn, 'workers')" in str(info.value)
 
+    @pytest.mark.release_except("diana-compressor=qsgd(levels=8, norm=l2, bucket=None)")
     @pytest.mark.parametrize("row", EQUAL[::8], ids=ids(EQUAL[::8]))
     def test_updates_under_vmap_match_shard_map_without_check_vma(self, row):
         tx = row.chain(AXIS)

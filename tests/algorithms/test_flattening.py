@@ -20,8 +20,8 @@ def test_the_docstring_lists_the_algorithms_that_work_per_leaf():
         assert (f"``{name}``" in bagua_jax.flattened.__doc__) == entry.by_leaf
 
 
+@pytest.mark.release_except("low_precision_decentralized")
 @pytest.mark.parametrize("row", ALIKE, ids=table.ids(ALIKE))
-@pytest.mark.sampled(6)
 def test_flattening_does_not_change_training(row):
     """Algorithms that work per element or per bucket are not changed by flattening."""
     workers = Workers.simulate(4)
@@ -43,8 +43,8 @@ def tree(workers, kernel=jnp.float32):
     return {"layers": leaves, "frozen": None}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
-@pytest.mark.sampled(4)
 def test_flattening_changes_neither_updates_nor_traffic_on_devices(n):
     """Flattening changes neither the updates nor the bytes and messages sent.
 
@@ -75,6 +75,7 @@ def test_flattening_changes_neither_updates_nor_traffic_on_devices(n):
     assert sent.messages_per_worker == wanted.messages_per_worker
 
 
+@pytest.mark.release
 def test_flattened_keeps_update_dtypes_and_has_few_state_arrays():
     params = tree(2, jnp.bfloat16)
     tx = optax.chain(alg.bytegrad(axis_name=AXIS, error_feedback="both"), optax.adam(1))
@@ -85,6 +86,7 @@ def test_flattened_keeps_update_dtypes_and_has_few_state_arrays():
     chex.assert_trees_all_equal_shapes_and_dtypes(updates, params)
 
 
+@pytest.mark.release
 def test_flattened_updates_match_unflattened_ones_for_bfloat16_gradients():
     """Updates keep the precision of the parameters, even with bfloat16 gradients."""
     tx = optax.chain(optax.adam(0.1), alg.local_sgd(axis_name=AXIS, local_steps=1))

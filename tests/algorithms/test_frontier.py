@@ -31,6 +31,7 @@ def before(*transforms):
     return optax.chain(optax.sgd(LR), *transforms)
 
 
+@pytest.mark.release_except("0.5")
 @pytest.mark.parametrize("beta", [0.0, 0.5, 0.9])
 def test_the_stability_limit_of_eager_diloco_with_many_workers(beta):
     """Eager DiLoCo is stable if eta^2 beta^2 + eta (1 - beta^2) < 1 - beta.
@@ -193,6 +194,7 @@ REDUCTIONS = {
 }
 
 
+@pytest.mark.release_except("noloco with*")
 @pytest.mark.parametrize("name", REDUCTIONS)
 def test_special_cases_match_simpler_algorithms(name):
     same(*REDUCTIONS[name])
@@ -275,8 +277,8 @@ def test_chained_sparta_averages_some_parameters_and_diloco_all():
     assert 0.25 < np.mean(spread[2::4] < 1e-12) < 0.45
 
 
+@pytest.mark.release_except("devices")
 @pytest.mark.parametrize("place", [Workers.simulate, Workers.devices])
-@pytest.mark.sampled(2)
 def test_demo_with_delayed_gradients_applies_updates_one_step_late(place):
     """Chaining delayed_gradients applies each update one step late, as Psyche does."""
     tx = alg.demo(0.1, axis_name=AXIS, topk=4, signs=True)
@@ -346,6 +348,7 @@ def test_scaffnew_reaches_the_optimum_and_local_sgd_does_not():
     assert np.abs(rest(alg.local_sgd(**options)) - optimum).min() > 0.1
 
 
+@pytest.mark.release_except("muloco_bits-two-bits")
 @pytest.mark.parametrize(
     ("config", "label"), [("frontier", "muloco"), ("muloco_bits", "two-bits")]
 )
@@ -369,6 +372,7 @@ def test_the_muloco_recipe_matches_the_step_size_of_the_original_code(config, la
         np.testing.assert_allclose(x, [theta, theta], atol=1e-4)
 
 
+@pytest.mark.release_except("None")
 @pytest.mark.parametrize(
     "outer", [None, optax.chain(optax.clip_by_global_norm(1.0), optax.adam(0.1))]
 )

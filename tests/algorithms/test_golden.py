@@ -60,6 +60,7 @@ synchronous = [
 ]
 
 
+@pytest.mark.release_except("devices-gradient_allreduce")
 @pytest.mark.parametrize("row", synchronous, ids=ids(synchronous))
 @pytest.mark.parametrize("kind", ["simulate", "devices"])
 def test_exact_configurations_match_synchronous_sgd(row, kind):
@@ -83,10 +84,10 @@ reducible = [("simulate", row) for row in ONE_EACH if row.plain is not None]
 reducible += [("devices", row) for _, row in reducible[::5]]
 
 
+@pytest.mark.release_except("simulate-low_precision_decentralized")
 @pytest.mark.parametrize(
     ("kind", "row"), reducible, ids=[f"{kind}-{row.id}" for kind, row in reducible]
 )
-@pytest.mark.sampled(4)
 def test_one_worker_is_the_inner_optimizer(kind, row):
     """One worker matches the inner optimizer, if compression is switched off."""
     options = {**row.options, **row.plain}
@@ -102,6 +103,7 @@ def test_one_worker_is_the_inner_optimizer(kind, row):
     assert_close_to_all(workers, row, x, parallel_sgd(1, 30), atol=atol)
 
 
+@pytest.mark.release
 def test_one_worker_matches_sgd_to_float64_precision():
     """Algorithms compute and keep their state in the precision of the parameters."""
     rows = [row for kind, row in reducible if kind == "simulate"]
@@ -163,6 +165,7 @@ def frozen_adam(b, steps: int, options):
     return jax.tree.map(leaf, params())
 
 
+@pytest.mark.release_except("0.01-4")
 @pytest.mark.parametrize("n", [1, 4])
 @pytest.mark.parametrize("decay", [0.0, 0.01])
 def test_qadam_with_identity_is_adam_with_a_frozen_variance(n, decay):
@@ -178,6 +181,7 @@ def test_qadam_with_identity_is_adam_with_a_frozen_variance(n, decay):
     assert_close_to_all(workers, row, x, frozen_adam(targets(n), 40, options), 2e-5)
 
 
+@pytest.mark.release_except("0.01")
 @pytest.mark.parametrize("decay", [0.0, 0.01])
 def test_qadam_warm_up_is_optax_adamw(decay):
     """The results match for all warm-up steps, including the last one."""
@@ -192,6 +196,7 @@ def test_qadam_warm_up_is_optax_adamw(decay):
     assert_close_to_all(workers, row, x, expected, atol=2e-6)
 
 
+@pytest.mark.release
 def test_qadam_keeps_its_step_size_after_the_switch():
     """The original QAdam's step grows by 1/sqrt(1 - b2^W) after W warm-up steps.
 
@@ -221,6 +226,7 @@ def test_c_lp_s_with_identity_is_the_exact_mean():
     np.testing.assert_allclose(low, exact, atol=2e-7)
 
 
+@pytest.mark.release_except("directed_ring")
 @pytest.mark.parametrize("name", list(topologies.REGISTRY))
 def test_low_precision_mixing_with_identity_is_full_precision(name):
     graph = topologies.REGISTRY[name](8)
@@ -296,6 +302,7 @@ def test_shift_one_changes_pairs_per_communication_not_per_step():
 class TestConservation:
     """The mean over workers changes only by the mean update."""
 
+    @pytest.mark.release_except("decentralized-topology=one_peer_exponential")
     @pytest.mark.parametrize(
         "row",
         [
@@ -348,6 +355,7 @@ class TestConservation:
 class TestReplicas:
     """A worker's replica of a neighbour equals the neighbour's own, bit for bit."""
 
+    @pytest.mark.release_except("ring-simulate")
     @pytest.mark.parametrize("kind", ["simulate", "devices"])
     @pytest.mark.parametrize("topology", ["ring", "complete"])
     def test_neighbour_replicas_are_bitwise_equal_after_300_steps(self, kind, topology):
@@ -376,6 +384,7 @@ class TestReplicas:
 class TestHierarchy:
     """With two axes, nodes average internally and the algorithm runs between them."""
 
+    @pytest.mark.release_except("devices")
     @pytest.mark.parametrize("kind", ["simulate", "devices"])
     def test_hierarchical_gradient_allreduce_matches_flat_workers(self, kind):
         row = Row("gradient_allreduce", {}, 0)
@@ -384,6 +393,7 @@ class TestHierarchy:
         nested = run(workers, row, steps=20, tx=row.chain(workers.axis_name))[0]
         chex.assert_trees_all_close(flat, nested, atol=2e-6)
 
+    @pytest.mark.release
     def test_single_device_nodes_match_flat_workers(self):
         for row in (Row("bytegrad", {}, 0), Row("low_precision_decentralized", {}, 0)):
             flat = run(Workers.simulate(4), row, steps=20)[0]

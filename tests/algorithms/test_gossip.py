@@ -92,6 +92,7 @@ REDUCTIONS = {
 }
 
 
+@pytest.mark.release_except("ecd_psgd without compression")
 @pytest.mark.parametrize("name", REDUCTIONS)
 def test_special_cases_match_simpler_algorithms(name):
     same(*REDUCTIONS[name])
@@ -202,6 +203,7 @@ MEAN_PRESERVING = {
 }
 
 
+@pytest.mark.release_except("moniqua")
 @pytest.mark.parametrize("name", MEAN_PRESERVING)
 def test_the_mean_model_moves_by_the_mean_update(name):
     """The mean is kept because a worker and its neighbours decode the same model."""
@@ -264,6 +266,7 @@ class TestResidues:
         n, d = x.shape
         return steps_of(tx, n, d, 1, np.zeros((1, n, d), "f4"), x)[2][0]
 
+    @pytest.mark.release_except("3")
     @pytest.mark.parametrize("bits", [1, 3, 8, 13])
     def test_moniqua_decodes_models_within_theta_up_to_a_quantization_step(self, bits):
         """Models within theta of each other are decoded up to one quantization step.
@@ -294,6 +297,7 @@ class TestResidues:
             error[:, 0], [-modulus / 2, modulus / 2], atol=2 * theta / 255
         )
 
+    @pytest.mark.release_except("-inf")
     @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
     def test_moniqua_passes_non_finite_values_on_to_receivers(self, bad):
         x = np.zeros((3, 4), "f4")
@@ -337,6 +341,7 @@ class TestRelay:
             far = np.minimum(far, far[:, [k]] + far[[k]])
         return far
 
+    @pytest.mark.release_except("path")
     @pytest.mark.parametrize("topology", ["binary_tree", "path", topologies.star(8)])
     def test_each_model_is_a_mean_of_models_delayed_by_their_distance(self, topology):
         """Check x_i(t) = mean_j x_half_j(t - max(d_ij - 1, 0)), with x_0 for t < 0.
@@ -420,6 +425,7 @@ class TestOverlappedPush:
         due = x.sum(0) + np.cumsum(np.asarray(updates, np.float64).sum(1), axis=0)
         np.testing.assert_allclose(total, due, atol=1e-4)
 
+    @pytest.mark.release_except("4")
     @pytest.mark.parametrize("staleness", [1, 4])
     def test_workers_agree_on_the_mean_and_masses_settle(self, staleness):
         """If workers keep half of their mass, it settles at 1 / (1 + staleness / 2)."""
@@ -570,6 +576,7 @@ BETWEEN_NODES = {
 }
 
 
+@pytest.mark.release_except("overlapped_push")
 @pytest.mark.parametrize("name", BETWEEN_NODES)
 def test_nodes_of_a_hierarchy_act_as_workers(name):
     assert_nodes_act_as_workers(BETWEEN_NODES[name])

@@ -152,6 +152,7 @@ class TestCompressedMean:
             alg.compressed_mean(aimless, axis_name=AXIS)
         assert len(seen) == 1 and seen[0].filename == __file__
 
+    @pytest.mark.release_except("scatter_reduce")
     @pytest.mark.parametrize(
         ("compressor", "plan"),
         [
@@ -176,6 +177,7 @@ class TestCompressedMean:
         assert np.abs(held).max() > 0.1
         np.testing.assert_allclose(out.sum(0)[0] + held, means.sum(0), atol=5e-5)
 
+    @pytest.mark.release_except("both")
     @pytest.mark.parametrize("kind", ["none", "both"])
     def test_bytegrad_is_a_special_case(self, kind):
         feedback = {"axis_name": AXIS, "error_feedback": kind}
@@ -242,6 +244,7 @@ class TestDelayedGradients:
 
 
 class TestSignum:
+    @pytest.mark.release_except("3")
     @pytest.mark.parametrize("n", [1, 3, 4, 8])
     def test_the_vote_is_the_sign_of_the_sum_of_signs(self, n):
         """The vote matches bit for bit, including ties and zeros."""
@@ -259,8 +262,8 @@ class TestSignum:
             expected = -np.where(votes == 0, zero, np.sign(votes))
             np.testing.assert_array_equal(out, np.tile(expected, (n, 1)))
 
+    @pytest.mark.release
     @pytest.mark.parametrize("name", ["signum", "distributed_lion"])
-    @pytest.mark.sampled(2)
     def test_two_workers_do_not_drift_on_noise(self, name):
         """Half of the votes are ties; counting them as +1 causes a drift of -5."""
         rate, steps, d = 0.01, 1000, 4100
@@ -359,6 +362,7 @@ def copies_agree(state):
 
 
 class TestDiana:
+    @pytest.mark.release_except("randk(0.25, mask=shared, scaled=True)")
     @pytest.mark.parametrize(
         "compressor", [qsgd(4), randk(0.25, mask="shared")], ids=lambda c: c.facts.name
     )
@@ -564,6 +568,7 @@ class TestPowerSGD:
 # --- hierarchy -----------------------------------------------------------------------
 
 
+@pytest.mark.release_except("powersgd")
 @pytest.mark.parametrize(
     "make",
     [

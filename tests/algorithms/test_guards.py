@@ -74,12 +74,12 @@ RUNS = [(row, "simulate", DTYPES[i % 3]) for i, row in enumerate(ONE_EACH[1::3])
 RUNS += [(row, "devices", jnp.float32) for row in ONE_EACH[::6]]
 
 
+@pytest.mark.release_except("marina-compressor=qsgd*")
 @pytest.mark.parametrize(
     ("row", "place", "dtype"),
     RUNS,
     ids=[f"{row.id}-{place}-{dtype.__name__}" for row, place, dtype in RUNS],
 )
-@pytest.mark.sampled(4)
 def test_one_bad_step_leaves_no_trace(row, place, dtype):
     """A bad step in the middle of a run gives the same bits as one at the end.
 

@@ -123,6 +123,7 @@ RIGHT = {
 }
 
 
+@pytest.mark.release_except("tracking, sgd")
 @pytest.mark.parametrize("name", WRONG)
 def test_a_chain_in_the_wrong_order_warns(name):
     tx, message = WRONG[name]
@@ -131,12 +132,13 @@ def test_a_chain_in_the_wrong_order_warns(name):
     assert said[0].filename == __file__
 
 
+@pytest.mark.release_except("others later")
 @pytest.mark.parametrize("name", RIGHT)
 def test_a_chain_in_the_right_order_is_silent(name):
     chex.assert_tree_shape_prefix(trace(RIGHT[name]), (N,))
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.release_except("decentralized")
 @pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
 def test_every_algorithm_knows_its_place_on_devices(row):
     tx = row.make(AXIS)
@@ -332,7 +334,7 @@ def assert_equals_the_mean_gradient(make, exchange, start=PARAMS):
         np.testing.assert_allclose(rows, np.stack([plain] * N), atol=2e-3)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.release_except("named_chain")
 @pytest.mark.parametrize("name", WRAPPERS)
 def test_a_wrapper_gives_the_result_of_the_mean_gradient(name):
     start = optax.LookaheadParams.init_synced(PARAMS) if name == "lookahead" else PARAMS
@@ -379,6 +381,7 @@ def test_lookahead_may_follow_an_algorithm_that_keeps_no_tree():
         assert_equals_the_mean_gradient(make, TRACKED, start)
 
 
+@pytest.mark.release
 def test_parameters_of_another_structure_are_refused_only_if_they_are_read():
     def step(tx, grads):  # as with a model of Equinox that was not filtered
         return tx.update(grads, tx.init(grads), grads | {"activation": jnp.tanh})[0]
@@ -407,7 +410,7 @@ def test_gradients_of_single_examples_are_aggregated_before_the_exchange():
 WITH_HOLES = ("dion", "orth_dion", "streaming_diloco")  # None for some leaves
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.release_except("deep_squeeze*")
 @pytest.mark.filterwarnings("ignore:.*does not apply your function")
 @pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
 def test_the_tree_tools_work_on_every_state(row):

@@ -81,6 +81,9 @@ def spied(user):
     return keys_of
 
 
+@pytest.mark.release_except(
+    "compressed_mean(error_feedback=worker)", "qadam(error_feedback=both)"
+)
 @by_label
 def test_every_random_draw_uses_a_distinct_key(user):
     keys_of = spied(user)

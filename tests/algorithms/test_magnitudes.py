@@ -30,6 +30,7 @@ def two_steps(tx, scale):
     return np.asarray(jax.jit(jax.vmap(run, axis_name="workers"))(*own), float)
 
 
+@pytest.mark.release_except("dgc")
 @pytest.mark.parametrize("name", LINEAR)
 def test_updates_have_the_magnitude_of_gradients(name):
     due = two_steps(LINEAR[name](), 1.0)

@@ -77,8 +77,8 @@ def test_a_reset_clears_the_error_feedback_residuals():
     assert ((later == last) | (later == 0)).all() and later.any()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "int8"])
-@pytest.mark.sampled(3)
 def test_fewer_bytes_give_a_similar_loss(dtype):
     """Low-precision residuals train equally well in simulation and on devices.
 
@@ -168,6 +168,7 @@ def test_resizing_keeps_the_mean_of_int8_residuals():
     new.step(after, GRADS[:2, 1])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("codec", [compressors.minmax_uint8(), compressors.sign("l1")])
 def test_storing_only_the_owners_residual_shard_gives_identical_results(codec):
     """Storing only the owner's part gives the same bits as a zero-padded full tree.

@@ -61,6 +61,7 @@ def steps(tx, count: int):
     return program
 
 
+@pytest.mark.release_except("gradient_tracking-learning_rate=0.1")
 @every_algorithm
 def test_shard_map_infers_that_the_gate_stays_replicated_over_experts(row):
     """The gate's ``out_specs`` omit the expert axis, and states keep their types."""
@@ -79,8 +80,8 @@ MIXING = [  # rows whose compressors mix the elements of a bucket
 ]
 
 
+@pytest.mark.release_except("demo-learning_rate=0.015-topk=2")
 @pytest.mark.parametrize("row", MIXING, ids=ids(MIXING))
-@pytest.mark.sampled(3)
 def test_replicated_leaves_stay_equal_with_check_vma_off(row):
     """With ``check_vma=False`` varying axes are unknown, so each leaf is sent alone."""
     apart = {**SPECS, "gate": P((AXIS, EXPERT))}  # return the gate of every device

@@ -197,6 +197,7 @@ class TestOneBitLamb:
 
 
 class TestDeMo:
+    @pytest.mark.release_except("shape5")
     @pytest.mark.parametrize("shape", [(), (13,), (30,), (6, 10), (2, 9, 4), (0, 3)])
     def test_block_dct_matches_scipy_and_is_invertible(self, shape):
         """Each block matches scipy's DCT, and the blocks tile the array."""
@@ -232,6 +233,7 @@ class TestDeMo:
             )
             np.testing.assert_allclose(found, expected, atol=1e-6)
 
+    @pytest.mark.release_except("names1")
     @pytest.mark.parametrize("names", [AXIS, ("node", "local")])
     def test_sending_whole_blocks_gives_the_sign_of_the_mean_gradient(self, names):
         """If all coefficients are sent, the update is the sign of the mean gradient.
@@ -254,6 +256,7 @@ class TestDeMo:
         np.testing.assert_array_equal(got[:, close], np.tile(expected[close], (4, 1)))
         np.testing.assert_array_equal(state.momentum, 0)
 
+    @pytest.mark.release_except("names1")
     @pytest.mark.parametrize("names", [AXIS, ("node", "local")])
     def test_all_workers_draw_the_same_elements(self, names):
         """All workers send the same random elements and clear them from their momentum.
@@ -345,6 +348,7 @@ class TestGradientTracking:
         expected = 1 - LR * matrices.ring(N) @ float64(gradients(0))
         np.testing.assert_allclose(xs[1], expected, atol=1e-6)
 
+    @pytest.mark.release_except("ring")
     @pytest.mark.parametrize("topology", ["ring", "one_peer_exponential"])
     def test_a_constant_step_size_reaches_the_optimum_unlike_plain_gossip(
         self, topology

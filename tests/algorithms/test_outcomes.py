@@ -21,6 +21,7 @@ def workers(row):
     return 8 if row.algorithm == "adasum" else 6  # it needs a power of two
 
 
+@pytest.mark.release_except("exact_diffusion", "qadam")
 @every_algorithm
 def test_a_long_float32_run_ends_near_float64_and_does_not_climb(row):
     if reason := CLIMBING.get(row.algorithm):
@@ -31,6 +32,7 @@ def test_a_long_float32_run_ends_near_float64_and_does_not_climb(row):
         _outcomes.require_a_steady_long_run(row.case.chain, workers(row))
 
 
+@pytest.mark.release_except("exact_diffusion", "qadam")
 @every_algorithm
 def test_no_update_explodes_with_uneven_gradients(row):
     _outcomes.require_bounded_updates(row.case.chain(), workers(row))

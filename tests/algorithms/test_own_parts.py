@@ -17,6 +17,8 @@ from bagua_jax import Workers, _storage, aggregators, saving, worker_local
 from bagua_jax import compressors as C
 from bagua_jax.algorithms import REGISTRY, Memory
 
+pytestmark = pytest.mark.quick
+
 SHAPES = {"a": (67, 63), "b": (4,), "empty": (0,)}  # with 3 x 2, two levels of padding
 RNG = np.random.default_rng(0)
 PARAMS = {k: np.float32(RNG.standard_normal(s)) for k, s in SHAPES.items()}
@@ -103,6 +105,7 @@ def nbytes(tree):
     return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
 
 
+@pytest.mark.release
 def test_every_algorithm_with_the_argument_has_a_case():
     names = {
         name
@@ -134,14 +137,14 @@ def assert_like_the_default(case, shape, new_shape, gone=(), **options):
     assert_close(after, saving.upgrade(resized(whole, loops[0], False), after))
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.release
 @pytest.mark.parametrize("case", CASES)
 def test_the_small_form_trains_converts_and_resizes_like_the_default(case):
     gone = (2, 3) if case == "overlapped_push" else (2, 3, 5)  # its shards are shifted
     assert_like_the_default(case, (3, 2), (2, 3), gone)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("old", "new"), [((3,), (2, 2)), ((1, 8), (2,)), ((2, 1), (1,))]
 )
@@ -149,6 +152,7 @@ def test_other_shapes_of_workers(old, new):
     assert_like_the_default("bytegrad", old, new)
 
 
+@pytest.mark.release
 def test_shards_of_parameters_and_the_other_fields_of_memory():
     specs = {"a": P(None, "model"), "b": P(), "empty": P()}
     wrap = functools.partial(bagua_jax.sharded, specs=specs, num_shards=3)
@@ -156,6 +160,7 @@ def test_shards_of_parameters_and_the_other_fields_of_memory():
     assert_like_the_default("compressed_mean", (2, 2), (3, 2), **options)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("was_small", [True, False])
 def test_a_checkpoint_continues_on_other_workers(tmp_path, was_small):
     ends = []
@@ -187,6 +192,7 @@ def test_replicas_from_an_init_outside_the_axes_begin_with_the_first_weights():
     assert_close(trained(loop, (params, rows)), trained(loop))
 
 
+@pytest.mark.release_except("False")
 @pytest.mark.parametrize("was_small", [True, False])
 def test_the_state_of_an_exchange_converts(was_small):
     def state(shape, is_small, saved=None):
@@ -202,6 +208,7 @@ def test_the_state_of_an_exchange_converts(was_small):
     assert new["error/worker/buckets/0"][3].tolist() == [7, 8, 9, 10, 11, 0]
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:local_training. the host keeps")
 @pytest.mark.parametrize("background", [False, True])
 def test_local_training_takes_it_and_resizes(background):
@@ -235,6 +242,7 @@ def test_a_device_stores_no_more_than_it_uses(case, expected):
     assert nbytes(state) / params.size == pytest.approx(expected, abs=1e-3)
 
 
+@pytest.mark.release_except("bytegrad-1000000000-owners3-wasted3")
 @pytest.mark.parametrize(
     ("case", "size", "owners", "wasted"),
     [

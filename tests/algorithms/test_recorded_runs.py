@@ -76,6 +76,7 @@ def recorded(merged, every, first, moves, fragments, start):
     return seen
 
 
+@pytest.mark.release_except("0-1.0")
 @pytest.mark.parametrize(("delay", "alpha"), TORCHFT)
 def test_streaming_diloco_matches_a_recorded_torchft_run(delay, alpha):
     """torchft sends a fragment ``delay`` steps before its scheduled synchronization.

@@ -9,7 +9,7 @@ from table import ONE_EACH, ids
 from bagua_jax import Workers, accumulate, compressors, topologies
 from bagua_jax import algorithms as alg
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 AXIS = "workers"
 ONE_WAY = topologies.from_matrix([[0.5, 0.5], [0, 1]], stochastic="row")

@@ -33,6 +33,7 @@ def final(tx, dtype, moves=MOVES, steps=40):
     return jax.jit(jax.vmap(worker, axis_name="workers"))(jnp.asarray(moves, dtype))
 
 
+@pytest.mark.release_except("local_sgd-4")
 @pytest.mark.parametrize("local_steps", [1, 4])
 @pytest.mark.parametrize("name", ["diloco", "local_sgd"])
 def test_a_mean_move_of_a_quarter_of_a_unit_adds_up(name, local_steps):
@@ -52,7 +53,7 @@ def test_every_algorithm_with_its_own_model_keeps_remainders():
         assert "remainder" in jax.eval_shape(init, params)._fields, row.algorithm
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.release_except("delayed_choco*")
 @pytest.mark.parametrize("row", ROWS, ids=ids(ROWS))
 def test_bfloat16_parameters_and_remainders_follow_the_float32_run(row):
     right, wide = final(row.make("workers"), jnp.float32)
@@ -102,6 +103,7 @@ def test_only_narrow_leaves_have_remainders_and_such_states_can_be_resized():
     assert three.step(state, jnp.zeros(3))[1].count == 2
 
 
+@pytest.mark.release_except("bfloat16")
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])
 def test_the_dither_takes_a_neighbouring_value_without_a_bias(dtype):
     rng = np.random.default_rng(0)
@@ -120,7 +122,7 @@ def test_the_dither_takes_a_neighbouring_value_without_a_bias(dtype):
 WITHOUT_COUNT = ("d2", "exact_diffusion", "relay_sgd")
 
 
-@pytest.mark.sampled(10)
+@pytest.mark.release_except("edit-local_steps=3-bucket_bytes=4")
 @pytest.mark.parametrize("row", ROWS, ids=ids(ROWS))
 def test_small_moves_add_up_without_remainders(row, without_remainders):
     """Without a counter, the dither varies only if the updates do."""
@@ -138,6 +140,7 @@ def test_small_moves_add_up_without_remainders(row, without_remainders):
     np.testing.assert_allclose(np.mean(np.float32(w) - 1.5), np.mean(right - 1.5), rtol)
 
 
+@pytest.mark.release_except("one_peer_exponential-8-float16")
 @pytest.mark.parametrize(
     ("topology", "n", "dtype"),
     [("ring", 8, "bfloat16"), ("one_peer_exponential", 8, "float16")]

@@ -51,8 +51,8 @@ def masses_of(opt):
     return next((s for s in states if is_push(s)), None)
 
 
+@pytest.mark.release_except("choco_sgd*")
 @every_kind
-@pytest.mark.sampled(4)
 def test_resizing_keeps_the_mean_model_and_training_continues(row):
     n, m = (3, 4) if fits(row, 3) else (4, 8)
     if not (fits(row, n) and fits(row, m)):
@@ -89,6 +89,7 @@ def test_resizing_keeps_the_mean_model_and_training_continues(row):
             assert np.isfinite(np.asarray(leaf, np.float32)).all()
 
 
+@pytest.mark.release_except("4-3-marina*")
 @every_algorithm
 @pytest.mark.parametrize(("n", "m"), [(4, 3)])
 def test_resizing_twice_is_resizing_once(row, n, m):
@@ -117,6 +118,7 @@ def without_rows(state, specs, gone):
     return jax.tree.map(spoil, state, specs)
 
 
+@pytest.mark.release_except("d2-topology=complete")
 @every_algorithm
 def test_training_continues_without_the_state_of_a_lost_worker(row):
     n, gone = 4, (2,)
@@ -150,10 +152,10 @@ def errors_of(tree) -> Errors:
     return found
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("n", "m"), [(4, 2), (4, 3), (4, 8), ((2, 3), 4), (4, (2, 2)), ((2, 2), (4, 2))]
 )
-@pytest.mark.sampled(3)
 def test_unsent_errors_are_kept(n, m):
     """The virtual iterate of error feedback continues unchanged across a resize.
 
@@ -272,6 +274,7 @@ def test_non_float_leaves_must_be_equal_on_all_workers():
 ROUNDED = {"compressor": compressors.cast("bfloat16")}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -282,7 +285,6 @@ ROUNDED = {"compressor": compressors.cast("bfloat16")}
         ("overlapped_push", {}),
     ],
 )
-@pytest.mark.sampled(3)
 def test_devices_of_a_node_hold_parts_of_its_state(name, options):
     """Two nodes whose devices get the same data resize like two plain workers."""
     row = next(r for r in ONE_EACH if r.algorithm == name)
@@ -358,7 +360,7 @@ def test_a_custom_state_can_define_its_resize_rule():
     assert rest["mine"].memory.tolist() == zeros.tolist()
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.release_except("decentralized")
 @every_algorithm
 def test_specs_can_be_read_from_the_shapes(row):
     old, new = (training(Workers.simulate(n), row) for n in (4, 2))

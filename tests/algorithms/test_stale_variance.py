@@ -57,6 +57,7 @@ def trained(name, grads, **options):
     return np.asarray(jax.jit(jax.vmap(train, axis_name="w"))(grads))
 
 
+@pytest.mark.release_except("True-one_bit_lamb")
 @every_optimizer
 @pytest.mark.parametrize("revises", [True, False])
 def test_rare_words_follow_the_oracle_of_each_rule(name, revises):
@@ -70,6 +71,7 @@ def test_rare_words_follow_the_oracle_of_each_rule(name, revises):
     assert (np.abs(models).max() < 50) == revises
 
 
+@pytest.mark.release_except("one_bit_lamb")
 @every_optimizer
 def test_a_healthy_run_keeps_the_numbers_of_the_paper(name):
     published = trained(name, gradients(), revise_variance=False)
@@ -77,6 +79,7 @@ def test_a_healthy_run_keeps_the_numbers_of_the_paper(name):
     np.testing.assert_allclose(trained(name, gradients()), published, 1e-5, 1e-6)
 
 
+@pytest.mark.release_except("qadam")
 @every_optimizer
 def test_the_bound_hides_no_infinity(name):
     grads = gradients()

@@ -238,6 +238,7 @@ def test_explain_accepts_only_mismatches_from_rounding_near_ties():
 # --- gradient side -------------------------------------------------------------------
 
 
+@pytest.mark.release_except("4-sgd1-40")
 @pytest.mark.parametrize(
     "n, sgd, bucket_bytes",
     [(8, Sgd(0.2), WHOLE), (4, Sgd(0.1, 0.9), MANY), (1, Sgd(0.1), WHOLE)],
@@ -259,6 +260,7 @@ def make_bytegrad(sgd, error_feedback, bucket_bytes):
     return optax.chain(sync, inner(sgd))
 
 
+@pytest.mark.release_except("4-sgd0-none-72")
 @pytest.mark.parametrize(
     "n, sgd, error_feedback, bucket_bytes",
     [
@@ -270,7 +272,6 @@ def make_bytegrad(sgd, error_feedback, bucket_bytes):
         (1, Sgd(0.1), "both", WHOLE),
     ],
 )
-@pytest.mark.sampled(3)
 def test_bytegrad_follows_its_oracle(n, sgd, error_feedback, bucket_bytes):
     oracle = ORACLES["bytegrad"].oracle(
         sgd, buckets.indices(SIZES, bucket_bytes), error_feedback
@@ -279,6 +280,7 @@ def test_bytegrad_follows_its_oracle(n, sgd, error_feedback, bucket_bytes):
     assert_follows(oracle, make_tx, general(n, bucket_bytes))
 
 
+@pytest.mark.release_except("8-worker-10485760")
 @pytest.mark.parametrize(
     "n, error_feedback, bucket_bytes",
     [
@@ -306,6 +308,7 @@ def test_bytegrad_matches_the_numpy_reference_bit_for_bit(
 # --- optimizer -----------------------------------------------------------------------
 
 
+@pytest.mark.release_except("4-2-0.0-none-10485760")
 @pytest.mark.parametrize(
     "n, warmup_steps, weight_decay, error_feedback, bucket_bytes",
     [
@@ -353,6 +356,7 @@ def test_uncompressed_qadam_matches_the_numpy_reference():
 # --- weight side ---------------------------------------------------------------------
 
 
+@pytest.mark.release_except("8-sgd4-one_peer_exponential-1-before-10485760")
 @pytest.mark.parametrize(
     "n, sgd, topology, interval, combine, bucket_bytes",
     [
@@ -402,6 +406,7 @@ def replicas_are_copies(own, start):
     return {"replicas": np.where(absent, f32(np.nan), start["x"][None])}
 
 
+@pytest.mark.release_except("8-sgd7-ring-10485760")
 @pytest.mark.parametrize(
     "n, sgd, topology, bucket_bytes",
     [
@@ -452,6 +457,7 @@ def test_low_precision_decentralized_uncompressed_is_decentralized():
     assert_runs_freely(oracle, make_tx, general(5), weight_side=True)
 
 
+@pytest.mark.release_except("4-sgd1-3-1-0-10485760")
 @pytest.mark.parametrize(
     "n, sgd, period, staleness, warmup_steps, bucket_bytes",
     [

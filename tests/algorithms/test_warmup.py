@@ -38,6 +38,7 @@ def models(tx, start, moves):
     return np.asarray(jax.jit(jax.vmap(run, axis_name="workers"))(start, moves))
 
 
+@pytest.mark.release_except("sparse_loco")
 @pytest.mark.parametrize("name", OPTIONS)
 def test_after_the_warmup_the_algorithm_starts_afresh_from_the_mean_model(name):
     found = models(make(name, warmup_steps=WARM), 0 * MOVES[:, 0], MOVES)
@@ -55,6 +56,7 @@ def test_des_loc_averages_in_the_warmup_and_counts_periods_from_its_end():
     assert (1 + np.flatnonzero(spread < 1e-6)).tolist() == [1, 2, 3, 4, 7, 10, 13]
 
 
+@pytest.mark.release_except("streaming_diloco")
 @pytest.mark.parametrize("name", ["noloco", "sparse_loco", "streaming_diloco"])
 def test_warmup_bytes_are_counted_separately(name, devices):
     workers, x = Workers.devices(N, devices=devices[:N]), MOVES[:, 0]

@@ -28,6 +28,7 @@ def compiled(row, workers):
     return loop.step.lower(loop.init(), targets(workers.num_workers)).compile()
 
 
+@pytest.mark.release_except("low_precision_decentralized-local_steps=2")
 @pytest.mark.parametrize(
     "row",
     [r for r in ROWS if r.algorithm in ("bytegrad", "low_precision_decentralized")],

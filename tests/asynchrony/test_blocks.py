@@ -11,6 +11,8 @@ from asynchrony.plain import Plain
 
 from bagua_jax.asynchrony import Folder, Island, Unreachable
 
+pytestmark = pytest.mark.quick
+
 START = [np.zeros(3, np.float32), np.zeros(2, np.float32)]
 
 

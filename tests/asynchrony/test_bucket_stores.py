@@ -14,6 +14,8 @@ from asynchrony import bucket_servers
 
 from bagua_jax.asynchrony import S3, Unreachable, _buckets, _google, open_store, s3
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory):
@@ -143,6 +145,7 @@ def test_googles_errors_are_temporary_or_name_the_cure(google, status, error):
         call("x")
 
 
+@pytest.mark.release_except("503")
 @pytest.mark.parametrize("status", [404, 410, 499, 503])
 def test_an_upload_that_google_has_lost_starts_again(google, status):
     store, data = open_store("gs://runs/a"), os.urandom(9 << 20)

@@ -22,6 +22,8 @@ from bagua_jax.processes import _connection_limit
 zmq = pytest.importorskip("zmq")
 from bagua_jax.processes._sockets import Server  # noqa: E402
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).parents[2]
 SECRET = bytes(range(32))
 LARGEST = 1 << 20
@@ -318,6 +320,7 @@ server.close()
 """
 
 
+@pytest.mark.release
 def test_connections_leave_descriptors_free_for_files():
     """With this low limit, descriptors run out before MOST_STRANGERS is reached."""
     (port,) = free_ports(1)

@@ -12,6 +12,8 @@ from bagua_jax.asynchrony.hub import Hub, Remote
 from bagua_jax.asynchrony.stores import Write, news
 from bagua_jax.experiments import cli
 
+pytestmark = pytest.mark.quick
+
 pytest.importorskip("zmq")
 
 SECRET = bytes(range(32))
@@ -32,6 +34,7 @@ def crowded(tmp_path_factory):
     return folder
 
 
+@pytest.mark.release_except("False")
 @pytest.mark.parametrize("is_old", [False, True])
 def test_a_list_may_be_longer_than_a_message(crowded, address, is_old, monkeypatch):
     sizes, send = [], hub._send

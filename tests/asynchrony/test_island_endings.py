@@ -40,6 +40,7 @@ def assert_stored(store, distance):
     np.testing.assert_allclose(found["b"], distance, rtol=1e-5)
 
 
+@pytest.mark.release_except("short")
 @pytest.mark.parametrize(
     ("steps", "options"),
     [
@@ -72,6 +73,7 @@ def assert_only_sent_once(store, distance):
     np.testing.assert_allclose(found[-500:], distance * WAY[-500:], rtol=1e-5)
 
 
+@pytest.mark.release_except("2-aggregator")
 @pytest.mark.parametrize(
     "options",
     [{"weighted": False}, {"aggregator": aggregators.median()}],
@@ -84,6 +86,7 @@ def test_a_compressed_last_move_loses_the_residual_only(tmp_path, options, steps
     assert_only_sent_once(tmp_path, steps)
 
 
+@pytest.mark.release_except("None")
 @pytest.mark.parametrize("quorum", [None, 2])
 def test_learners_that_leave_together_weigh_what_they_trained(tmp_path, quorum):
     together = threading.Barrier(3)
@@ -100,6 +103,7 @@ def test_learners_that_leave_together_weigh_what_they_trained(tmp_path, quorum):
     assert len(read_records(tmp_path)) == 1
 
 
+@pytest.mark.release_except("sizes4")
 @pytest.mark.parametrize(
     "sizes", [(0, 3), (0.25, 0.5), (1e-9, 3e-9), (1e20, 0), (0, 0)]
 )
@@ -112,6 +116,7 @@ def test_sizes_weigh_what_they_say(tmp_path, sizes):
     assert_stored(tmp_path, np.average([10, 1], weights=sizes if any(sizes) else None))
 
 
+@pytest.mark.release_except("this")
 @pytest.mark.parametrize("host", ["this", "another"])
 def test_moves_are_merged_although_the_last_learner_was_killed(tmp_path, host):
     options = MEAN | {"local_steps": 4, "lease_s": 0.4}
@@ -139,6 +144,7 @@ class Down(Folder):
         return super().put(name, data, once)
 
 
+@pytest.mark.release_except("1")
 @pytest.mark.parametrize("steps", [0, 1])
 def test_a_learner_that_leaves_waits_for_a_store_that_is_down(tmp_path, steps):
     store, options = Down(tmp_path), MEAN | {"local_steps": 2, "first_quorum": 2}
@@ -202,6 +208,7 @@ def default_handlers():
 ENDINGS = [(signal.SIGTERM, SystemExit), (signal.SIGINT, KeyboardInterrupt)]
 
 
+@pytest.mark.release_except("after the last step-15-SystemExit")
 @pytest.mark.parametrize(("number", "ending"), ENDINGS)
 @pytest.mark.parametrize("more", [0, 9], ids=["after the last step", "in a step"])
 def test_a_signal_makes_a_learner_leave_in_peace(
@@ -217,6 +224,7 @@ def test_a_signal_makes_a_learner_leave_in_peace(
     assert Folder(tmp_path).names("learners") == []
 
 
+@pytest.mark.release_except("exact")
 @pytest.mark.parametrize("options", [{"local_steps": 2}, TOP], ids=["exact", "top-k"])
 def test_a_signal_ends_a_wait_for_other_learners(
     tmp_path, default_handlers, monkeypatch, options

@@ -73,6 +73,7 @@ def at_every_call(tmp_path, case, kind=Folder) -> None:
         list(pool.map(lambda k: case(k, kind(tmp_path / str(k))), chosen))
 
 
+@pytest.mark.release
 def test_other_learners_agree_if_one_dies_between_any_two_store_calls(tmp_path):
     """The other learners continue, and agree on the outer models."""
 
@@ -92,6 +93,7 @@ def test_other_learners_agree_if_one_dies_between_any_two_store_calls(tmp_path):
     at_every_call(tmp_path, case)
 
 
+@pytest.mark.release
 @both_kinds
 def test_learners_agree_if_one_stalls_between_any_two_store_calls(tmp_path, kind):
     """The learner sleeps until the others have deleted all records that it knew.
@@ -118,6 +120,7 @@ def test_learners_agree_if_one_stalls_between_any_two_store_calls(tmp_path, kind
     at_every_call(tmp_path, case, kind)
 
 
+@pytest.mark.release
 @both_kinds
 def test_learners_tolerate_lost_repeated_and_delayed_store_calls(tmp_path, kind):
     chance = random.Random(0)
@@ -228,6 +231,7 @@ def test_a_learner_whose_settings_differ_from_the_run_is_refused(
         Learner(tmp_path, **{"facts": {"data": "a"}} | options).end()
 
 
+@pytest.mark.release_except("named-idle")
 @pytest.mark.parametrize("steps", [0, 1, 2], ids=["idle", "finished", "diverged"])
 @pytest.mark.parametrize("numbers", [(1, 0), (None, None)], ids=["named", "unnamed"])
 def test_the_first_quorum_does_not_wait_for_a_learner_that_left(
@@ -413,6 +417,7 @@ def hub():
         running.pop().close()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("folder", ["a", "b"])
 def test_training_continues_after_a_killed_hub_is_replaced(hub, tmp_path, folder):
     """The new hub gets the first hub's folder, or an empty one that learners refill."""
@@ -448,6 +453,7 @@ def test_steps_continue_while_the_hub_is_down(hub, tmp_path):
     assert learner.end().steps > alone + 200
 
 
+@pytest.mark.release
 def test_learners_agree_although_connections_are_cut_mid_message(hub, tmp_path):
     """Each connection carries a few messages and is then cut in the middle of one."""
     hub.start(tmp_path)

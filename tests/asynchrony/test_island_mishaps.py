@@ -127,6 +127,7 @@ def used(folder):
     return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
 
 
+@pytest.mark.release_except("fragments")
 @every_schedule
 def test_a_disk_that_fills_while_a_learner_leaves_loses_nothing(tmp_path, schedule):
     store = Small(tmp_path)
@@ -158,6 +159,7 @@ def test_a_learner_that_joins_a_full_disk_makes_room(tmp_path, schedule):
     assert store.refusals
 
 
+@pytest.mark.release_except("fragments")
 @every_schedule
 def test_a_damaged_last_state_is_written_again(tmp_path, caplog, schedule):
     with training(tmp_path, schedule) as island:
@@ -181,6 +183,7 @@ def test_an_emptied_store_loses_the_marks_of_blocks_only(tmp_path, schedule):
         assert next(island.blocks(3)) == 0
 
 
+@pytest.mark.release
 def test_a_power_cut_loses_nothing_that_was_sent(tmp_path):
     schedule = SCHEDULES["all three"]
     (tmp_path / "disk").mkdir()

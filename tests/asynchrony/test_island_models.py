@@ -44,6 +44,7 @@ def files(folder):
     return {x: x.is_file() and x.read_bytes() for x in Path(folder).rglob("*")}
 
 
+@pytest.mark.release
 def test_the_first_array_that_differs_is_named(tmp_path):
     model = {f"layer{k:02}": np.zeros(8, np.float32) for k in range(60)}
     renamed = {k.replace("layer40", "layer40b"): x for k, x in model.items()}
@@ -63,6 +64,7 @@ def test_the_first_array_that_differs_is_named(tmp_path):
             read_model(tmp_path, other)
 
 
+@pytest.mark.release
 def test_another_outer_optimizer_is_refused(tmp_path):
     def make(rate=0.1, momentum=0.5, nesterov=False, clip=1.0, end=1000):
         schedule = optax.piecewise_constant_schedule(rate, {end: 0.1})
@@ -83,6 +85,7 @@ def test_another_outer_optimizer_is_refused(tmp_path):
         join("b", optax.sgd(0.7, 0.9))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "options",
     [{}, {"compressor": compressors.blockwise(4), "fragments": 2, "discount": 0.5}],
@@ -112,6 +115,7 @@ DOUBLING = compressors.identity()._replace(
 )
 
 
+@pytest.mark.release_except("options1")
 @pytest.mark.parametrize(
     "options", [{"outer_optimizer": optax.sgd(0.1, 0.5)}, {"compressor": DOUBLING}]
 )
@@ -162,6 +166,7 @@ def in_two_learners(store, start, step, **options):
         return next(pool.map(learner, range(2)))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("key", "options"),
     [
@@ -204,6 +209,7 @@ def test_an_outer_optimizer_with_labels_for_statistics_gets_them(tmp_path):
     assert [x[0] for x in found.values()] == [0.25, 0.5]
 
 
+@pytest.mark.release_except("options0")
 @pytest.mark.parametrize("options", [{}, {"staleness": 1}])
 def test_small_moves_of_bfloat16_parameters_add_up(tmp_path, options):
     """Each round moves the outer model by a quarter of a bfloat16 step."""
@@ -238,6 +244,7 @@ def released(tmp_path):
     return json.loads((tmp_path / "truth.json").read_text())
 
 
+@pytest.mark.release
 def test_a_store_of_protocol_1_is_continued_in_its_format(tmp_path, released, caplog):
     store, options = tmp_path / "default", {"local_steps": 2, "save_every": 4}
     facts = (store / "facts").read_bytes()

@@ -13,9 +13,12 @@ from bagua_jax.asynchrony._islands.outliers import FACTOR, Norms, outliers
 from bagua_jax.asynchrony._islands.records import Offer
 from bagua_jax.experiments import cli
 
+pytestmark = pytest.mark.quick
+
 START = [np.zeros(5000, np.float32), np.zeros(3, np.float32)]
 
 
+@pytest.mark.release_except("at once")
 @pytest.mark.parametrize(
     ("when", "options"),
     [
@@ -72,6 +75,7 @@ def test_a_learner_that_keeps_diverging_stops_and_its_blocks_are_not_done(
         assert island.step(island.step(island.params + 1e4)).tolist() == [10008] * 3
 
 
+@pytest.mark.release_except("1000")
 @pytest.mark.parametrize("growth", [100, 1000])
 def test_a_lone_learner_keeps_moves_that_have_grown(tmp_path, growth):
     options = {"local_steps": 1, "outer_learning_rate": 1.0, "outer_momentum": 0.0}

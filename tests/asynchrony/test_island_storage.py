@@ -23,6 +23,8 @@ from bagua_jax.asynchrony import (
 )
 from bagua_jax.asynchrony._islands import members, states, versions
 
+pytestmark = pytest.mark.quick
+
 START = [np.zeros(300, np.float32), np.ones(3, np.float32)]
 
 
@@ -92,6 +94,7 @@ class Small(Folder):
         return super().put(name, data, once)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", [Folder, Small], ids=["roomy", "full"])
 def test_a_power_cut_at_any_point_loses_no_version(tmp_path, caplog, kind):
     options = {"save_every": 3, "keep_states": 1} if kind is Folder else {}
@@ -131,6 +134,7 @@ def spoil(path, how):
         )
 
 
+@pytest.mark.release_except("move.0.8.*-7-altered")
 @pytest.mark.parametrize("how", ["empty", "short", "altered", "missing"])
 @pytest.mark.parametrize(
     ("blob", "version"),

@@ -108,6 +108,7 @@ CASES = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("case", CASES)
 def test_islands_match_compiled_diloco(case, tmp_path):
     """Every merge includes all learners, and their outer models are bitwise equal."""
@@ -141,6 +142,7 @@ def test_islands_match_compiled_diloco(case, tmp_path):
         np.testing.assert_array_equal(flat(outer), flat(found[0][1]))
 
 
+@pytest.mark.release
 def test_the_simulator_reproduces_a_run_from_its_records(tmp_path):
     """The `virtual` simulator reproduces a run with late updates and quorums."""
     targets, until = (0.0, 1.0, 4.0), 45  # old records are dropped from version 40 on
@@ -201,6 +203,7 @@ def test_stateful_compressors_are_refused():
         Island("nowhere", initial(), local_steps=1, compressor=compressors.powersgd())
 
 
+@pytest.mark.release_except("Explicit")
 @pytest.mark.parametrize("kind", ["Auto", "Explicit"])
 def test_an_island_may_have_several_devices(tmp_path, kind):
     """A sharded island and a single-device island hold the same outer model."""
@@ -230,6 +233,7 @@ def test_an_island_may_have_several_devices(tmp_path, kind):
     np.testing.assert_array_equal(flat(first), flat(second))
 
 
+@pytest.mark.release
 def test_an_island_may_have_several_processes(tmp_path):
     """An island of two processes gives the same results as an island of one.
 
@@ -314,6 +318,7 @@ def test_a_store_from_a_different_library_version_opens_with_a_warning(
     assert "and this is '9'" in caplog.text
 
 
+@pytest.mark.release_except("params4-options4-outer_learning_rate must")
 @pytest.mark.parametrize(
     ("params", "options", "why"),
     [
@@ -358,6 +363,7 @@ def test_freed_memory_of_a_small_model_is_returned_now_and_then(tmp_path, monkey
     assert 1 <= len(trims) <= 4
 
 
+@pytest.mark.release
 def test_peak_host_memory_is_below_three_times_the_model_size(tmp_path):
     """Measure the peak while the island sends uncompressed updates, saves and joins.
 

@@ -91,6 +91,7 @@ class Pair:
         assert not self._failures
 
 
+@pytest.mark.release
 def test_cut_connections_never_leave_an_exchange_half_applied():
     """Each connection lasts for a handshake and a few messages.
 
@@ -144,6 +145,7 @@ def test_exchanges_continue_if_a_link_stalls_in_one_direction():
         assert not pair.gossips[1].unreachable
 
 
+@pytest.mark.release
 def test_reset_connections_are_reopened():
     with Pair(timeout_s=0.5) as pair:
         for _ in range(5):

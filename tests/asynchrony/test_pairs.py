@@ -38,6 +38,8 @@ from bagua_jax.asynchrony._messages import (
 from bagua_jax.compressors import Compressor, blockwise, minmax_uint8, qsgd, randk, topk
 from bagua_jax.processes._sockets import Server, endpoint
 
+pytestmark = pytest.mark.quick
+
 zmq = pytest.importorskip("zmq")
 SECRET = bytes(range(32))
 
@@ -49,6 +51,7 @@ def addresses(n: int) -> list[str]:
 # --- the arithmetic of an exchange ---
 
 
+@pytest.mark.release_except("None")
 @pytest.mark.parametrize("compressor", [None, minmax_uint8(), topk(0.2)])
 def test_a_pair_agrees_exactly_and_keeps_its_mean(compressor: Compressor | None):
     """Two workers converge to their mean, with or without compression.
@@ -173,6 +176,7 @@ def assert_replayed(replicas, events, compressor: Compressor | None, steps: list
             np.testing.assert_array_equal(again[w].params[name], value, f"{w} {name}")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("compressor", [None, blockwise(8, 16)])
 def test_the_replay_matches_the_run_bit_for_bit(compressor):
     n = 3
@@ -193,6 +197,7 @@ def test_the_replay_matches_the_run_bit_for_bit(compressor):
     assert virtual.recorded(events).staleness == late
 
 
+@pytest.mark.release
 def test_the_staleness_bound_is_respected():
     """Steps are faster than exchanges, so workers wait and report the waiting time."""
 
@@ -205,6 +210,7 @@ def test_the_staleness_bound_is_respected():
     assert sum(replica.waited_s for replica in replicas) > 0
 
 
+@pytest.mark.release
 def test_a_lost_message_never_leaves_an_exchange_half_applied(monkeypatch):
     """Both workers apply an exchange or neither does, even if messages are lost.
 
@@ -378,6 +384,7 @@ def test_a_mismatched_worker_names_the_difference_and_does_not_start(listening, 
     assert replica.params.tolist() == [1, 2, 3, 4]
 
 
+@pytest.mark.release
 def test_a_running_worker_ignores_a_mismatched_newcomer(caplog):
     """A worker that is already training logs the mismatch and keeps running."""
     first = PairGossip(
@@ -508,6 +515,7 @@ def test_pair_gossip_refuses_invalid_arguments(changes, why):
 # --- a worker dies and comes back ---
 
 
+@pytest.mark.release
 def test_survivors_continue_and_a_restarted_worker_resumes_from_a_peer(tmp_path: Path):
     n, where = 3, addresses(3)
     (tmp_path / "secret").write_bytes(SECRET)

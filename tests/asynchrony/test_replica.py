@@ -9,6 +9,8 @@ import pytest
 
 from bagua_jax.asynchrony import Replica
 
+pytestmark = pytest.mark.quick
+
 
 def test_no_concurrent_step_or_correction_is_lost():
     """No concurrent step or correction is lost.

@@ -15,6 +15,8 @@ import bagua_jax
 from bagua_jax import virtual
 from bagua_jax.asynchrony import Replica, Rounds, make_exchange, read, replay, staleness
 
+pytestmark = pytest.mark.quick
+
 N = 2
 
 
@@ -37,6 +39,7 @@ def left_behind(run: Path, name: str):
     return events, arrays, steps
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_all_workers_join_every_round_and_the_last_follows_all_steps(run, name):
     events, _, steps = left_behind(run, name)
@@ -52,6 +55,7 @@ def test_all_workers_join_every_round_and_the_last_follows_all_steps(run, name):
     assert virtual.recorded(events).staleness == staleness(everything)
 
 
+@pytest.mark.release
 def test_with_an_exact_mean_all_end_with_the_same_model(run):
     _, (first, second), _ = left_behind(run, "full")
     for name in first:
@@ -59,6 +63,7 @@ def test_with_an_exact_mean_all_end_with_the_same_model(run):
     assert not np.allclose(first["in"], initial()["in"], atol=0.01)
 
 
+@pytest.mark.release_except("ring")
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_the_replay_in_one_process_matches_the_run_bit_for_bit(run, name):
     events, arrays, steps = left_behind(run, name)
@@ -104,6 +109,7 @@ def test_a_log_with_a_missing_event_is_refused(run):
 # --- faults between two processes ---
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("harm", "who"), [("cut", (0, 1)), ("stopped", (0,))])
 def test_a_link_that_is_lost_ends_training_with_a_message(tmp_path, harm, who):
     """Local steps do not wait for other workers, but they stop if those are lost.

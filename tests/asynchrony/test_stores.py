@@ -67,6 +67,7 @@ def test_a_blob_is_read_as_it_was_written(stores):
     assert one.put("a/0", b"new") and other.get("a/0") == b"new"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("stores", "size"),
     [("hub", 600_000), ("s3", 24_000_000), ("gs", 24_000_000)],
@@ -104,6 +105,7 @@ def test_a_large_blob_crosses_a_link_that_is_slow_but_never_stalls(
             slow.names("a")
 
 
+@pytest.mark.release_except("gs-10")
 @pytest.mark.parametrize("size", [10, 1_000_000])
 def test_exactly_one_concurrent_write_once_succeeds(stores, size):
     """Exactly one concurrent write wins, and it wins again if it is repeated."""
@@ -178,6 +180,7 @@ def test_news_and_drop_all_handle_more_data_than_fits_in_one_message(stores):
     assert other.names("a") == []
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("stores", ["hub"], indirect=True)
 def test_an_outer_step_averages_at_most_about_three_hub_round_trips(
     stores, monkeypatch
@@ -191,6 +194,7 @@ def test_an_outer_step_averages_at_most_about_three_hub_round_trips(
     assert next(asked) < 3 * versions + 100  # 100 for joining, saving and cleaning up
 
 
+@pytest.mark.release_except("s3-../a")
 @pytest.mark.parametrize("name", ["../a", "/etc/a", "a/../../b", ".a", "", "a//b"])
 def test_blob_names_that_are_malformed_or_escape_the_folder_are_refused(stores, name):
     with pytest.raises(ValueError, match="a name must be words"):
@@ -224,6 +228,7 @@ def test_a_wrong_hub_secret_is_refused_and_the_error_suggests_the_cause(tmp_path
     assert not (tmp_path / "a").exists()
 
 
+@pytest.mark.release
 def test_the_hub_command_serves_a_folder_and_reports_a_wrong_secret(tmp_path):
     pytest.importorskip("zmq")
     from bagua_jax.asynchrony.hub import Remote
@@ -288,6 +293,7 @@ def test_an_upload_survives_the_death_of_its_hub(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["a"]
 
 
+@pytest.mark.release_except("s3")
 def test_islands_train_in_every_store(stores):
     options = {"until": 7, "first_quorum": 2, "lease_s": 300.0}
     both = [Learner(store, k, **options) for k, store in enumerate(stores)]

@@ -78,6 +78,7 @@ def test_a_step_of_local_training_is_sent_before_it_is_compiled():
     assert local_steps.distance(train(copied(step)), train(step)) == 0
 
 
+@pytest.mark.release
 def test_gradient_functions_and_wrappers_are_sent():
     codec = compressors.blockwise(8, 128, keep_zero=True)
     tx = algorithms.compressed_mean(axis_name="w", compressor=codec)

@@ -41,6 +41,7 @@ def mean_loss(tx):
     return jax.jit(loss)
 
 
+@pytest.mark.release_except("grad-simulate")
 @pytest.mark.parametrize("place", ["simulate", "devices", "shared devices"])
 @pytest.mark.parametrize("derivative", [jax.grad, jax.jacfwd])
 def test_the_derivative_of_local_sgd_by_its_rate(place, derivative, devices):
@@ -55,15 +56,15 @@ def test_the_derivative_of_local_sgd_by_its_rate(place, derivative, devices):
     assert float(found) == pytest.approx(-32 * 0.9**7, rel=1e-5)  # of 4 (1 - rate)^8
 
 
+@pytest.mark.release_except("bytegrad")
 @pytest.mark.parametrize("row", table.ONE_EACH, ids=lambda row: row.algorithm)
-@pytest.mark.sampled(10)
 @pytest.mark.filterwarnings("ignore:.* whose derivative is zero")
 def test_every_algorithm_has_a_reverse_mode(row):
     assert jax.eval_shape(jax.grad(mean_loss(row.chain("workers"))), 1.0).shape == ()
 
 
+@pytest.mark.release_except("streaming_diloco")
 @pytest.mark.parametrize("row", LOCAL, ids=lambda row: row.algorithm)
-@pytest.mark.sampled(6)
 def test_local_steps_have_the_slope_of_their_loss(row):
     loss = jax.jit(jax.value_and_grad(mean_loss(row.chain("workers"))))
     slope = (loss(1.01)[0] - loss(0.99)[0]) / 0.02

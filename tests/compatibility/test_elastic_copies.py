@@ -6,10 +6,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 from compatibility import elastic_copies as program
+from releases import LAST_RELEASE
 
 from bagua_jax import Workers, saving
 from bagua_jax.elastic._copies import Copy
 from bagua_jax.elastic._copy_files import newest
+
+pytestmark = pytest.mark.quick
 
 HERE = Path(__file__).parent
 RELEASES = sorted(path.parent.name for path in HERE.glob("*/copies.tar.xz"))
@@ -19,6 +22,7 @@ def values(state):
     return {k: np.float64(x) for k, x in saving.to_arrays(state).items()}
 
 
+@pytest.mark.release_except(LAST_RELEASE)
 @pytest.mark.parametrize("version", RELEASES)
 def test_training_continues_from_a_copy_of_two_processes(devices, tmp_path, version):
     with tarfile.open(HERE / version / "copies.tar.xz") as archive:

@@ -130,6 +130,7 @@ KNOWN_BREAKS = [
 ]
 
 
+@pytest.mark.release_except("vmap_without_an_axis")
 @pytest.mark.parametrize("program", KNOWN_BREAKS)
 def test_a_known_break_works_after_the_line_of_the_changelog(
     program, tmp_path, without_remainders
@@ -166,6 +167,7 @@ def loop_of(workers):
     return workers.loop(init, step, inputs=(np.ones(workers.num_workers, "f4"),))
 
 
+@pytest.mark.release_except("devices")
 def test_an_old_state_goes_on_in_a_loop_and_can_be_resized(workers):
     loop, three = loop_of(workers), loop_of(Workers.simulate(3))
     stored = pickle.dumps((model(), old_state()))
@@ -176,6 +178,7 @@ def test_an_old_state_goes_on_in_a_loop_and_can_be_resized(workers):
     assert train(loop.step, loop.init())[1].remainder.shape == (2, 1024)
 
 
+@pytest.mark.release_except("devices-class")
 @pytest.mark.parametrize("spec", [P(), LocalSGDState(count=P())], ids=["P()", "class"])
 def test_spmd_takes_an_old_spec_for_a_new_state(workers, spec):
     program = workers.spmd(step, in_specs=((workers.spec, spec), workers.spec))
@@ -200,6 +203,7 @@ def test_data_parallel_still_gives_remainders_a_row_for_each_worker():
     assert state[1].remainder[:, 0].tolist() == MOVES.tolist()
 
 
+@pytest.mark.release_except("simulate")
 def test_spread_takes_an_old_state_and_a_new_one(workers):
     tx = bagua_jax.spread(optax.chain(optax.sgd(1.0), TX), workers)
     models = bagua_jax.Models(model(), workers)

@@ -12,6 +12,8 @@ from table import ONE_EACH
 from bagua_jax._internal import renamed
 from bagua_jax.algorithms import REGISTRY, scaffnew, slowmo
 
+pytestmark = pytest.mark.quick
+
 # These have been in the injected state since 0.2.0, and work when they are traced.
 SEEDS = ("demo", "one_bit_adam", "one_bit_lamb", "zero_one_adam")
 
@@ -22,6 +24,7 @@ def injected_names(tx) -> set[str]:
     return set(jax.eval_shape(step, jnp.ones((8, 5))).hyperparams)
 
 
+@pytest.mark.release_except("d2")
 @pytest.mark.parametrize("row", ONE_EACH, ids=lambda row: row.algorithm)
 def test_no_later_argument_is_injected(row):
     """A new number must default to None: it would be traced, and change the state."""

@@ -40,6 +40,7 @@ def run(tmp_path, monkeypatch, capsys, devices):
         del REGISTRY[name]
 
 
+@pytest.mark.release_except("continued-everyone")
 @pytest.mark.parametrize(
     ("output", "name"),
     [
@@ -91,6 +92,7 @@ def test_a_sweep_that_overwrites_has_the_default_of_today(run):
     assert found.settings[RULE] is True
 
 
+@pytest.mark.release
 def test_a_run_whose_code_has_changed_starts_with_the_meaning_of_today(run):
     code = Path("untyped.py")
     code.write_text(code.read_text().replace("gradient_allreduce", "bytegrad"))

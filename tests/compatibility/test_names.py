@@ -24,7 +24,7 @@ from compatibility import record, tuples
 from bagua_jax._internal import renamed
 from bagua_jax.experiments import studies
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 FOLDER = Path(__file__).parent
 VERSIONS = sorted(path.parent.name for path in FOLDER.glob("*/names.json"))

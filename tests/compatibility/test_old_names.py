@@ -23,7 +23,7 @@ from bagua_jax._internal import renamed
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments.config import catalog
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 FOLDER = Path(__file__).parent
 

@@ -9,12 +9,16 @@ import pytest
 from compatibility import stored_runs
 from compatibility.own_runs import ARCHIVE, STEPS
 from compatibility.stored_runs import numbers
+from releases import LAST_RELEASE
 
 from bagua_jax import experiments
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import cli
 
-pytestmark = pytest.mark.filterwarnings("default::UserWarning")  # they may be advised
+pytestmark = [
+    pytest.mark.quick,
+    pytest.mark.filterwarnings("default::UserWarning"),
+]  # they may be advised
 
 HERE = Path(__file__).parent
 
@@ -38,6 +42,7 @@ def unpacked(release, tmp_path, monkeypatch, devices):
         del REGISTRY[name]
 
 
+@pytest.mark.release_except(f"{LAST_RELEASE}-margins")
 @pytest.mark.parametrize(("release", "name"), [*recorded()])
 def test_a_run_continues_and_repeats_with_its_numbers(unpacked, capsys, name):
     (then,) = experiments.load(Path("runs", name))

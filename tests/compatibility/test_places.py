@@ -8,12 +8,16 @@ from compatibility import places, stored_runs
 from bagua_jax import experiments
 from bagua_jax.experiments import cli
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*began runs with:UserWarning")
+pytestmark = [
+    pytest.mark.quick,
+    pytest.mark.filterwarnings("ignore:.*began runs with:UserWarning"),
+]
 
 HERE = Path(__file__).parent
 RELEASES = sorted(path.parent.name for path in HERE.glob(f"*/{places.ARCHIVE}"))
 
 
+@pytest.mark.release_except("b9aecef4-devices", "b9aecef4-elastic")
 @pytest.mark.parametrize("place", places.COMMANDS)
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_run_continues_to_its_numbers(release, place, tmp_path, monkeypatch, devices):

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from releases import LAST_RELEASE
 
 from bagua_jax import Workers, algorithms, worker_local
 
@@ -44,11 +45,13 @@ def run(code: str, name: str) -> None:
         exec(compile(code, name, "exec"), {"__name__": "__main__"})
 
 
+@pytest.mark.release_except("b940e6ae-recipe_nnx")
 @pytest.mark.parametrize("path", PROGRAMS, ids=named)
 def test_programs_of_released_versions_run(path):
     run(path.read_text("utf-8"), str(path))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("page", PAGES, ids=named)
 def test_examples_from_released_docs_run(page, monkeypatch, tmp_path):
     """Run each code block. Blocks that start with a file name are saved as modules."""
@@ -63,6 +66,7 @@ def test_examples_from_released_docs_run(page, monkeypatch, tmp_path):
             run(code, f"{page.name}, program {number}")
 
 
+@pytest.mark.release_except(f"{LAST_RELEASE}-decentralized")
 @pytest.mark.parametrize("path", MODELS, ids=named)
 def test_algorithms_copied_from_a_release_match_the_current_ones(path):
     """An old algorithm, loaded as user code, matches its current version."""

@@ -24,6 +24,8 @@ from bagua_jax.algorithms.gradient_tracking import (
 from bagua_jax.compressors import Compressor, CompressorFacts
 from bagua_jax.testing import algorithms as checks
 
+pytestmark = pytest.mark.quick
+
 RELEASE = Path(__file__).parent / "b9aecef4"
 PAGE = (Path(__file__).parents[2] / "docs/upgrading.md").read_text("utf-8")
 
@@ -92,6 +94,7 @@ def assert_is_after(params, run):
         np.testing.assert_allclose(np.float32(x), then, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.release_except("exact_diffusion")
 @pytest.mark.parametrize("name", states.WITH_RESIDUAL)
 def test_upgrade_continues_checkpoints_of_flax_and_orbax(name, tmp_path):
     run = states.read(RELEASE / "states.msgpack.xz")[name]
@@ -104,6 +107,7 @@ def test_upgrade_continues_checkpoints_of_flax_and_orbax(name, tmp_path):
         assert_is_after(state[0], run)
 
 
+@pytest.mark.release_except("d2")
 @pytest.mark.parametrize("name", ["choco_sgd", "d2", "exact_diffusion"])
 def test_upgrade_continues_checkpoints_of_local_training(name, tmp_path):
     run = states.read(RELEASE / doors.FILE)[name]
@@ -116,6 +120,7 @@ def test_upgrade_continues_checkpoints_of_local_training(name, tmp_path):
         assert_is_after(params_of(state), run)
 
 
+@pytest.mark.release_except("16")
 @pytest.mark.parametrize("leaves", [1, 16])
 def test_a_compressor_needs_no_rule_for_vmap(leaves, devices):
     def decode(sent, like):

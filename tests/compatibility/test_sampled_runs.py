@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from compatibility import sampled_runs, stored_runs
 from compatibility.sampled_runs import RUNS, RUNS_SINCE_0_7, STEPS, STOPS
+from releases import LAST_RELEASE
 
 from bagua_jax import experiments
 from bagua_jax.experiments import cli
@@ -61,6 +62,7 @@ def interrupt(name: str, stop: int) -> None:
         shutil.rmtree(summary.parent / "checkpoints" / str(later))
 
 
+@pytest.mark.release_except(f"batch_norm_gradients-{LAST_RELEASE}")
 @pytest.mark.parametrize("run", ["b9aecef4", "bf07944a", "e14fe731"], indirect=True)
 @pytest.mark.parametrize("name", RUNS | RUNS_SINCE_0_7)
 def test_an_interrupted_run_of_0_7_continues(run, name):
@@ -72,6 +74,7 @@ def test_an_interrupted_run_of_0_7_continues(run, name):
     np.testing.assert_allclose(train + test, train_then + test_then, rtol=1e-4)
 
 
+@pytest.mark.release
 def test_finished_runs_are_not_repeated(run):
     for name in RUNS:
         then = curves(name)
@@ -79,6 +82,7 @@ def test_finished_runs_are_not_repeated(run):
         assert curves(name) == then
 
 
+@pytest.mark.release_except("scaffold_cosine-inside_a_round")
 @pytest.mark.parametrize("stop", STOPS.values(), ids=STOPS)
 @pytest.mark.parametrize("name", RUNS)
 def test_an_interrupted_run_continues(run, name, stop):
@@ -98,6 +102,7 @@ def test_an_interrupted_run_continues(run, name, stop):
         np.testing.assert_allclose(test, test_then, rtol=1e-4)
 
 
+@pytest.mark.release_except("batch_norm")
 @pytest.mark.parametrize("name", ["scaffold", "batch_norm"])
 def test_a_new_run_starts_from_a_stored_one(run, name):
     (parent,) = experiments.load(Path("runs", name))
@@ -106,6 +111,7 @@ def test_a_new_run_starts_from_a_stored_one(run, name):
     assert curves("child")[1][-1] < curves(name)[1][0]
 
 
+@pytest.mark.release_except("batch_norm_gradients")
 @pytest.mark.parametrize("name", OTHER_EVALUATION)
 def test_runs_that_this_version_corrects_are_named_until_they_are_repeated(run, name):
     warnings.simplefilter("default", UserWarning)

@@ -101,6 +101,7 @@ def test_finished_runs_are_read_and_not_changed(runs, without_figures):
     assert {path: after[path] for path in before} == before
 
 
+@pytest.mark.release_except(releases.LAST_RELEASE)
 def test_finished_runs_are_not_repeated(runs):
     before = runs.names()
     assert "finished before" in runs.run("--algorithms", "slowmo")
@@ -109,6 +110,9 @@ def test_finished_runs_are_not_repeated(runs):
     assert runs.names() == before
 
 
+@pytest.mark.release_except(
+    "2ad59cb", "88d66c4", "b324867", "b9aecef4", releases.LAST_RELEASE
+)
 @every_release
 def test_a_killed_run_resumes_to_the_expected_result(runs):
     (folder,) = runs.folder.glob("stored/bytegrad-*")
@@ -129,7 +133,7 @@ def test_a_killed_run_resumes_to_the_expected_result(runs):
     assert integrity.read_document(folder / "summary.json", stored.run.key)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.release
 def test_killed_multi_process_and_asynchronous_runs_resume(runs):
     config, output = str(runs.top / "config.yaml"), ("--output", str(runs.folder))
     launched = ("--experiment", "launched", "--algorithms", "bytegrad")
@@ -144,6 +148,7 @@ def test_killed_multi_process_and_asynchronous_runs_resume(runs):
     assert summary["steps/max"] == 24
 
 
+@pytest.mark.release_except(releases.LAST_RELEASE)
 def test_a_new_run_can_start_from_the_checkpoint_of_a_stored_run(runs):
     (parent,) = runs.folder.glob("stored/slowmo-*")
     flags = ("--algorithms", "slowmo", "--experiment", "child", "--workers", "4")
@@ -151,7 +156,7 @@ def test_a_new_run_can_start_from_the_checkpoint_of_a_stored_run(runs):
     assert "starts from step 400" in said and "trained on 2 workers" in said
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.release_except(releases.LAST_RELEASE)
 def test_a_new_argument_does_not_change_which_run_a_folder_holds(runs, monkeypatch):
     """Stored runs are still found after each algorithm gains a new argument."""
 
@@ -248,6 +253,7 @@ CHANGED_DEFAULTS = [
 ]
 
 
+@pytest.mark.release_except("interrupted-2ad59cb-signum")
 @pytest.mark.parametrize("defaults", CHANGED_DEFAULTS, indirect=True, ids="-".join)
 @pytest.mark.parametrize("state", ["finished", "interrupted"])
 def test_the_command_keeps_the_default_that_a_run_began_with(defaults, state):
@@ -283,6 +289,7 @@ def test_overwrite_starts_with_the_default_of_today(defaults):
     assert "finished before" in defaults.run("--no-figures")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("defaults", [("b324867", "signum")], indirect=True)
 def test_all_processes_of_a_launch_keep_the_earlier_default(defaults):
     config = defaults.top / "config.yaml"
@@ -303,7 +310,7 @@ def test_all_processes_of_a_launch_keep_the_earlier_default(defaults):
     assert defaults.ends() == ends
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.release_except(releases.LAST_RELEASE)
 def test_results_of_earlier_commands_are_kept(runs):
     results = runs.folder / "stored" / "results.json"
     (old,) = integrity.glance(results)["results"]
@@ -320,7 +327,7 @@ def test_results_of_earlier_commands_are_kept(runs):
     assert integrity.glance(results)["not_compared"] == [kept]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.release_except(releases.LAST_RELEASE)
 def test_overwrite_moves_the_folder_aside(runs):
     (folder,) = runs.folder.glob("stored/bytegrad-*")
     flags = ("--algorithms", "bytegrad", "--checkpoint-every", "1000")

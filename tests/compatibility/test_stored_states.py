@@ -41,6 +41,7 @@ def loop_of(name: str, version: str = "2ad59cb") -> checks.Training:
     return checks.training(states.WORKERS, case, states.start)
 
 
+@pytest.mark.release_except("88d66c4")
 @pytest.mark.filterwarnings("ignore::bagua_jax._internal.renamed.OldName")
 @pytest.mark.parametrize("version", STORED)
 def test_upgrade_keeps_the_values_of_states_whose_layout_is_unchanged(version):
@@ -56,13 +57,14 @@ def test_upgrade_keeps_the_values_of_states_whose_layout_is_unchanged(version):
             assert all(".residual" in k and not x.any() for k, x in found.items())
 
 
+@pytest.mark.release_except("slowmo")
 @pytest.mark.parametrize("name", [*states.CHANGED, "slowmo", "quasi_global_momentum"])
 def test_training_from_an_upgraded_state_matches_the_old_version(name):
     assert_continues_as_it_did(name, "2ad59cb")
 
 
+@pytest.mark.release_except(f"{LAST}-local_sgd")
 @pytest.mark.parametrize("name", STORED[LAST], ids=f"{LAST}-{{}}".format)
-@pytest.mark.sampled(10)
 def test_training_from_a_state_of_the_last_release_matches_that_release(name):
     assert_continues_as_it_did(name, LAST)
 
@@ -91,6 +93,7 @@ def with_keys(stored, like):
     return jax.tree.map_with_path(wrap, stored)
 
 
+@pytest.mark.release_except(LAST)
 @pytest.mark.parametrize("version", NARROW)
 def test_upgrade_keeps_every_value_of_states_for_bfloat16(version):
     for name, run in NARROW[version].items():
@@ -105,10 +108,10 @@ def test_upgrade_keeps_every_value_of_states_for_bfloat16(version):
             assert not any(x.any() for x in found.values())
 
 
+@pytest.mark.release_except(f"{LAST}-decentralized")
 @pytest.mark.parametrize(
     ("version", "name"), [(version, x) for version in NARROW for x in NARROW[version]]
 )
-@pytest.mark.sampled(12)
 def test_a_pickled_state_for_bfloat16_goes_on_in_its_form(version, name):
     run = NARROW[version][name]
     case = states.case_of(name, run.options)
@@ -128,6 +131,7 @@ def test_a_pickled_state_for_bfloat16_goes_on_in_its_form(version, name):
         np.testing.assert_allclose(np.float32(x), then, rtol=1e-6, atol=atol)
 
 
+@pytest.mark.release_except(f"{LAST}-d2")
 @pytest.mark.parametrize(("name", "run"), DOORS.values(), ids=DOORS)
 def test_the_states_of_both_doors_have_the_structure_that_was_stored(name, run):
     case = states.case_of(name, run.options)
@@ -140,8 +144,8 @@ def test_the_states_of_both_doors_have_the_structure_that_was_stored(name, run):
     assert describe(like) == describe(stored)
 
 
+@pytest.mark.release_except(f"{LAST}-gradient_allreduce")
 @pytest.mark.parametrize(("name", "run"), DOORS.values(), ids=DOORS)
-@pytest.mark.sampled(7)
 def test_both_doors_go_on_from_a_stored_state_as_the_release_did(name, run):
     case = states.case_of(name, run.options)
     _, step, params_of = doors.door(case.make("workers"), case.placement)
@@ -198,6 +202,7 @@ def test_one_template_can_upgrade_several_stored_states():
     assert not any(x.is_deleted() for x in jax.tree.leaves(like))
 
 
+@pytest.mark.release_except("b9aecef4-d2")
 @pytest.mark.parametrize(
     ("version", "name"),
     [("2ad59cb", name) for name in states.CHANGED]
@@ -216,6 +221,9 @@ def test_upgrade_gives_the_same_state_for_every_way_of_saving_it(
             assert a.dtype == b.dtype and bool((a == b).all())
 
 
+@pytest.mark.release_except(
+    "diloco-outer_velocity", "streaming_diloco-error", "one_bit_lamb-factor"
+)
 @pytest.mark.parametrize(
     "name, field",
     [

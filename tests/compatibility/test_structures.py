@@ -18,7 +18,10 @@ from bagua_jax import saving
 from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.algorithms import REGISTRY
 
-pytestmark = pytest.mark.filterwarnings("ignore::bagua_jax._internal.renamed.OldName")
+pytestmark = [
+    pytest.mark.quick,
+    pytest.mark.filterwarnings("ignore::bagua_jax._internal.renamed.OldName"),
+]
 
 FOLDER = Path(__file__).parent
 VERSIONS = {
@@ -91,6 +94,7 @@ def test_every_released_algorithm_is_still_there():
     assert len(NAMES) >= 50 and set(NAMES) <= set(REGISTRY)
 
 
+@pytest.mark.release_except("scaffold")
 @pytest.mark.parametrize("name", NAMES)
 def test_the_state_has_the_structure_of_every_release(name):
     for version, dtype, found, then in comparisons(structures.structure, "state", name):
@@ -98,6 +102,7 @@ def test_the_state_has_the_structure_of_every_release(name):
             assert found == then, (version, dtype)
 
 
+@pytest.mark.release_except("decentralized")
 @pytest.mark.parametrize("name", NAMES)
 def test_a_step_sends_the_bytes_of_every_release(name):
     for version, dtype, found, then in comparisons(structures.sent, "bytes", name):

@@ -24,6 +24,8 @@ from bagua_jax import Workers, compressors, primitives
 from bagua_jax.compressors import REGISTRY, packing
 from bagua_jax.compressors.dct import dct_matrix
 
+pytestmark = pytest.mark.quick
+
 AXIS = "workers"
 
 
@@ -251,6 +253,7 @@ def test_every_factory_but_cast_has_defaults():
 MULTIPLIES = ("hadamard", "powersgd", "dct_topk")
 
 
+@pytest.mark.release_except("minmax_uint8")
 @every_row
 def test_compression_gives_the_same_results_in_simulation_and_on_devices(name):
     """Simulated workers and devices compress to the same bits.
@@ -288,6 +291,7 @@ def test_every_compressor_states_its_error_bound_source_and_padding(name):
             assert facts.delta(d) <= 1
 
 
+@pytest.mark.release_except("blockwise(bits=4*")
 @every_row
 def test_stated_bytes_match_the_payload_for_many_lengths(name):
     c = ALL[name]
@@ -307,6 +311,7 @@ def test_stated_bytes_match_the_payload_for_many_lengths(name):
 # --- properties of every compressor --------------------------------------------------
 
 
+@pytest.mark.release_except("qsgd(levels=4, norm=max, bucket=16)")
 @every_row
 def test_a_round_trip_keeps_shape_and_dtype_and_has_the_stated_bytes(name):
     c, xs = ALL[name], normal(0)
@@ -325,6 +330,7 @@ def test_a_round_trip_keeps_shape_and_dtype_and_has_the_stated_bytes(name):
         assert wire <= {"uint8", "uint16", "uint32", *floats}
 
 
+@pytest.mark.release_except("sign(l1)")
 @every_row
 def test_zeros_decode_to_zeros(name):
     xs = vectors(np.zeros)
@@ -333,6 +339,7 @@ def test_zeros_decode_to_zeros(name):
         assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state))
 
 
+@pytest.mark.release_except("inf-mxfp4(rounding=nearest)")
 @every_row
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 def test_a_non_finite_element_gives_a_non_finite_output(name, bad):
@@ -356,6 +363,7 @@ def test_a_non_finite_element_gives_a_non_finite_output(name, bad):
             assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state))
 
 
+@pytest.mark.release_except("topk(0.1)")
 @every_row
 def test_the_largest_and_subnormal_inputs_decode_to_finite_values(name):
     """Inputs at the dtype's extremes, including subnormals, decode to finite values."""
@@ -380,6 +388,7 @@ def assert_same(results, others):
             np.testing.assert_array_equal(a, b)
 
 
+@pytest.mark.release_except("table(bits=2)")
 @every_row
 def test_batched_compression_matches_compressing_each_vector(name):
     x = np.float32(np.random.default_rng(2).standard_normal((MANY, D)))
@@ -390,6 +399,7 @@ def test_batched_compression_matches_compressing_each_vector(name):
         assert_same(alone, jax.tree.map(lambda a, i=i: a[i], results))
 
 
+@pytest.mark.release_except("topk")
 @pytest.mark.parametrize(
     "factory",
     ["blockwise", "qsgd", "natural", "sign", "topk", "randk", "powersgd", "dct_topk"],
@@ -403,6 +413,7 @@ def test_eager_and_compiled_compression_agree(factory):
     assert_same(result, there_and_back(name, jnp.asarray(x), KEY))
 
 
+@pytest.mark.release_except("qsgd(levels=2, norm=l2, bucket=None)")
 @every_row
 def test_random_draws_depend_only_on_the_key(name):
     x = np.float32(np.random.default_rng(4).standard_normal(D))
@@ -415,6 +426,7 @@ def test_random_draws_depend_only_on_the_key(name):
     assert different > MANY // 2 if name in RANDOM else different == 1
 
 
+@pytest.mark.release_except("chain(randk*")
 @pytest.mark.parametrize("name", RANDOM)
 def test_random_compressors_refuse_a_missing_prng_key(name):
     c, x = ALL[name], jnp.ones(8)
@@ -463,6 +475,7 @@ def expected(name, x) -> np.ndarray:
     return ROWS[name].squared_error(x).sum(-1) / (x**2).sum(-1)
 
 
+@pytest.mark.release_except("7-natural_dithering(levels=5, norm=max, bucket=16)")
 @pytest.mark.parametrize("name", COMPUTED)
 @pytest.mark.parametrize("d", [1, 2, 3, 7, 16, 33])
 def test_expected_error_never_exceeds_the_stated_bound(name, d):
@@ -475,6 +488,7 @@ def test_expected_error_never_exceeds_the_stated_bound(name, d):
         assert found >= 0.7 * bound(name, d)
 
 
+@pytest.mark.release_except("block_topk(0.1, block=32)")
 @pytest.mark.parametrize(
     "name", [n for n in FIXED if "the mean over" not in ALL[n].facts.assumes]
 )
@@ -502,6 +516,16 @@ def test_every_draw_of_a_rotation_stays_below_the_stated_bound(name):
     assert measured.max() <= bound(name, D) * SLACK
 
 
+@pytest.mark.release_except(
+    "fp8(e4m3, block=None, rounding=nearest)",
+    "mxfp4(rounding=nearest)",
+    "terngrad(clip=None)",
+    "natural_dithering(levels=3, norm=l2, bucket=None)",
+    "topk(0.1)",
+    "powersgd(rank=1)",
+    "dct_topk(chunk=16, k=4)",
+    "hadamard(blockwise*",
+)
 @every_row
 def test_worst_case_vectors_reach_the_stated_bound(name):
     facts = ALL[name].facts
@@ -525,6 +549,7 @@ def test_worst_case_vectors_reach_the_stated_bound(name):
             assert measured == pytest.approx(limit, rel=1e-6, abs=rounding)
 
 
+@pytest.mark.release_except("randk(0.25, mask=private, scaled=False)")
 @pytest.mark.parametrize("name", [n for n in RANDOM if n in COMPUTED])
 def test_random_compressors_have_the_analytic_mean_and_variance(name):
     """A z-test of each element's mean and squared error over 6144 draws."""
@@ -569,8 +594,8 @@ def test_a_random_chain_is_unbiased_and_within_its_bound():
 WORKERS = 4
 
 
+@pytest.mark.release_except("blockwise(bits=8, block=32, rounding=nearest)")
 @every_factory
-@pytest.mark.sampled(2)
 def test_error_feedback_telescopes_in_primitives(name):
     """The sent values plus the residuals add up to the inputs, so nothing is lost."""
     c, d = ALL[name], 37
@@ -608,6 +633,7 @@ def test_error_feedback_telescopes_in_primitives(name):
         np.testing.assert_allclose(reduced + kept, given, atol=scale)
 
 
+@pytest.mark.release_except("topk(0.1)")
 @every_factory
 def test_results_have_the_right_varying_types_inside_shard_map(name):
     """JAX types the mean as replicated, and the errors and states as per-worker."""
@@ -625,6 +651,7 @@ def test_results_have_the_right_varying_types_inside_shard_map(name):
     assert all(spec == P(AXIS) for spec in jax.tree.leaves(specs[2]))
 
 
+@pytest.mark.release_except("round_robin(0.25, slices)")
 @pytest.mark.parametrize("name", LINEAR)
 def test_payloads_of_linear_compressors_can_be_summed(name):
     c = ALL[name]
@@ -649,6 +676,7 @@ def test_exactly_the_expected_compressors_are_linear():
     assert {name.partition(",")[0] for name in LINEAR} == linear
 
 
+@pytest.mark.release_except("strides")
 @pytest.mark.parametrize("cut", ["strides", "slices"])
 def test_round_robin_sends_every_element_once_per_round(cut):
     c = compressors.round_robin(0.1, cut)
@@ -762,6 +790,7 @@ def test_qsgd_bounds_are_at_most_those_of_the_paper():
         )
 
 
+@pytest.mark.release_except("2-l2-5")
 @pytest.mark.parametrize("levels", [1, 2, 3, 5, 8])
 @pytest.mark.parametrize("norm", ["l2", "max"])
 @pytest.mark.parametrize("d", [1, 2, 3, 5, 20, 60])

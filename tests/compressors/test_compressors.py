@@ -40,6 +40,7 @@ every_row = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.release
 def test_compressors_are_registered_under_their_names():
     assert {row.split("(")[0] for row in ROWS} <= set(compressors.REGISTRY)
     for name, c in ROWS.items():
@@ -74,6 +75,7 @@ def relative_error(row):
 # --- shared properties, for formats with other ranges --------------------------------
 
 
+@pytest.mark.release_except("float16-cast(float16)")
 @every_row
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_a_round_trip_is_close_to_the_input_and_has_the_stated_bytes(row, dtype):
@@ -91,6 +93,7 @@ def test_a_round_trip_is_close_to_the_input_and_has_the_stated_bytes(row, dtype)
         np.testing.assert_array_equal(compiled[row](zero)[1], zero)
 
 
+@pytest.mark.release_except("cast(float8_e4m3fn)")
 @every_row
 def test_compression_agrees_in_eager_mode_jit_and_vmap(row):
     rng = np.random.default_rng(1)
@@ -130,6 +133,7 @@ def bound(row, d):
 SLACK = 1 + 1e-5  # allows for float32 rounding of the decoded values
 
 
+@pytest.mark.release_except("3-cast(float8_e5m2)")
 @every_row
 @pytest.mark.parametrize("d", [1, 3, 400])
 def test_the_error_bound_holds_on_random_inputs(row, d):
@@ -145,6 +149,7 @@ def test_the_error_bound_holds_on_random_inputs(row, d):
     assert relative_error(row)(jnp.asarray(x)).max() <= bound(row, d) * SLACK
 
 
+@pytest.mark.release_except("2")
 @pytest.mark.parametrize("d", [2, 3, 64, 1000])
 def test_minmax_reaches_its_error_bound_on_a_worst_case_vector(d):
     """A worst-case vector reaches the stated error bound.
@@ -227,6 +232,7 @@ def test_cast_equals_numpy_bit_for_bit(name):
     np.testing.assert_array_equal(decoded, rounded.astype(np.float32))
 
 
+@pytest.mark.release_except("float16")
 @pytest.mark.parametrize("name", FORMATS)
 @PROPERTY
 @given(data=st.data())
@@ -406,6 +412,7 @@ def test_minmax_handles_subnormals():
     assert np.abs(np.float64(decoded) - x).max() <= 0.51e-7 / 255
 
 
+@pytest.mark.release_except("65504.0")
 @pytest.mark.parametrize("value", [0.0, 1.0, -3.5, 1e-3, 1e30, 65504.0])
 def test_minmax_handles_a_single_element(value):
     decoded = there_and_back("minmax_uint8", jnp.full(1, value))[1]

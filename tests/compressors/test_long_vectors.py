@@ -28,6 +28,7 @@ def round_trip(compressor, count):
     return jax.eval_shape(run, jax.ShapeDtypeStruct((count,), jnp.float32))
 
 
+@pytest.mark.release_except("threshold")
 @pytest.mark.parametrize("name", sorted(compressors.REGISTRY.keys() - {"cast"}))
 def test_a_compressor_takes_a_long_vector_or_states_its_limit(name):
     compressor, count = compressors.REGISTRY[name](), LAYERS * ROWS * COLUMNS
@@ -38,6 +39,7 @@ def test_a_compressor_takes_a_long_vector_or_states_its_limit(name):
     assert round_trip(compressor, count).shape == (count,)
 
 
+@pytest.mark.release_except("cocktail_sgd")
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_a_long_leaf_is_refused_and_both_cures_work(name):
     def update(tx, params):

@@ -76,6 +76,7 @@ def assert_seen_in(name, leaf, why):
 FEW = (7, 4095, 4096, 5000)
 
 
+@pytest.mark.release_except("float32-0-sizes0")
 @pytest.mark.parametrize(
     ("dtype", "level", "sizes"),
     [
@@ -123,6 +124,7 @@ def test_numerics_detect_non_finite_values_under_vmap_and_in_shard_map():
         np.testing.assert_array_equal(found, want)
 
 
+@pytest.mark.release_except("bfloat16")
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_numerics_are_exact_on_finite_values(dtype):
     rng = np.random.default_rng(5)
@@ -219,6 +221,7 @@ def test_every_compressor_factory_is_tested():
     assert {name.partition("(")[0] for name in COMPRESSORS} == set(REGISTRY)
 
 
+@pytest.mark.release_except("natural")
 @every_compressor
 def test_a_receiver_sees_non_finite_values(name):
     run = round_trip(name, "float32", SIZES)
@@ -230,9 +233,9 @@ def test_a_receiver_sees_non_finite_values(name):
                 assert not finite.all(), (size, PLACES[where], value)
 
 
+@pytest.mark.release_except("float16-chain*")
 @one_of_each_factory
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
-@pytest.mark.sampled(3)
 def test_a_receiver_sees_non_finite_values_in_half_precision(name, dtype):
     run = round_trip(name, dtype, (5000,))
     for where in range(3):
@@ -243,9 +246,9 @@ def test_a_receiver_sees_non_finite_values_in_half_precision(name, dtype):
                 assert not finite.all(), (size, PLACES[where], value)
 
 
+@pytest.mark.release_except("dct_topk(chunk=64, k=8)-devices")
 @both_places
 @one_of_each_factory
-@pytest.mark.sampled(5)
 def test_every_worker_sees_a_bad_value_in_a_compressed_mean(place, name):
     workers = WORKERS[place](N)
     program = functools.partial(mean(name), workers.axis_name)
@@ -393,15 +396,15 @@ def assert_seen(workers, row, shapes, bucket_bytes, together, cases):
         assert alone <= seen and seen & set(range(together)), (case, seen)
 
 
+@pytest.mark.release_except("choco_sgd*")
 @pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
-@pytest.mark.sampled(3)
 def test_a_bad_value_reaches_other_workers(row):
     cases = itertools.product(range(TOGETHER), range(3), VALUES)
     assert_seen(Workers.simulate(N), row, LEAVES, BUCKET_BYTES, TOGETHER, cases)
 
 
+@pytest.mark.release_except("*-smoothing=0.5")
 @pytest.mark.parametrize("row", ONE_EACH[::6], ids=ids(ONE_EACH[::6]))
-@pytest.mark.sampled(3)
 def test_a_bad_value_reaches_other_workers_on_devices(row):
     places = itertools.product(range(TOGETHER), range(3))
     cases = [(leaf, where, VALUES[(leaf + where) % 3]) for leaf, where in places]
@@ -412,14 +415,15 @@ def test_a_bad_value_reaches_other_workers_on_devices(row):
 LARGE = ("bytegrad", "compressed_mean", "signum", "demo", "one_bit_adam", "choco_sgd")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", LARGE)
-@pytest.mark.sampled(6)
 def test_a_bad_value_among_a_million_elements_reaches_other_workers(name):
     row = next(row for row in ONE_EACH if row.algorithm == name)
     cases = [(0, i, value) for i, value in enumerate(VALUES)]
     assert_seen(Workers.simulate(N), row, ((1000, 1000),), 2**20, 1, cases)
 
 
+@pytest.mark.release
 def test_an_entry_with_zero_variance_does_not_hide_a_nan():
     """A NaN must show even in an entry whose earlier gradients were all zero."""
     for name in ("qadam", "one_bit_adam", "one_bit_lamb", "zero_one_adam"):
@@ -484,6 +488,7 @@ def test_the_jaxpr_check_finds_float_max_and_min_reductions():
     assert not float_extrema(jax.make_jaxpr(numerics.extrema)(jnp.ones(3)).jaxpr)
 
 
+@pytest.mark.release_except("mxfp4(rounding=nearest)")
 @every_compressor
 def test_no_compressor_reduces_floats_by_max(name):
     c = COMPRESSORS[name]
@@ -495,6 +500,7 @@ def test_no_compressor_reduces_floats_by_max(name):
     assert float_extrema(jax.make_jaxpr(run)(jnp.ones(600)).jaxpr) == []
 
 
+@pytest.mark.release_except("relay_sgd")
 @pytest.mark.parametrize("row", ROWS, ids=ids(ROWS))
 def test_no_algorithm_reduces_floats_by_max(row):
     tx = row.make("workers")

@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 from bagua_jax.compressors import numerics
 
@@ -22,6 +23,7 @@ def score(counts, expected):
     ) ** 0.5
 
 
+@pytest.mark.release
 def test_random_32_bit_words_are_uniform_and_independent():
     seeds = [
         *np.random.default_rng(0).integers(0, 2**32, (4, 2)),

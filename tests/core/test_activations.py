@@ -52,6 +52,7 @@ def both_ways(fn, x, seed=1):
     return np.asarray(y), g, np.asarray(back(g)[0])
 
 
+@pytest.mark.release_except("3-pairs2-shard_map")
 @pytest.mark.parametrize("place", ["shard_map", "untyped", "pmap", "vmap"])
 @pytest.mark.parametrize(
     ("n", "pairs"),
@@ -68,6 +69,7 @@ def test_ppermute_rounds_there_and_back_and_gives_zeros_to_the_others(place, n, 
     np.testing.assert_array_equal(gradient, back)
 
 
+@pytest.mark.release_except("vmap-0-2-options5")
 @pytest.mark.parametrize(
     ("place", "split", "concat", "options"),
     [
@@ -163,7 +165,7 @@ def test_a_tree_keeps_its_dtypes_and_all_but_its_long_float_vectors():
 STATEFUL = ("powersgd", "round_robin")
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.release_except("nvfp4")
 @pytest.mark.parametrize("name", [x for x in compressors.REGISTRY if x not in STATEFUL])
 def test_no_sample_affects_another_and_no_nan_is_hidden(name):
     compressor = compressors.REGISTRY[name](*["float16"] * (name == "cast"))
@@ -184,6 +186,7 @@ def test_no_sample_affects_another_and_no_nan_is_hidden(name):
     )
 
 
+@pytest.mark.release
 def test_devices_rows_and_directions_draw_independently_and_remat_draws_again():
     coarse = compressors.blockwise(2, 128, "stochastic")
     ring, x = [(0, 1), (1, 0)], np.broadcast_to(draw(128), (2, 400, 128))
@@ -203,6 +206,7 @@ def test_devices_rows_and_directions_draw_independently_and_remat_draws_again():
     np.testing.assert_allclose(kept, again, atol=1e-4)
 
 
+@pytest.mark.release_except("axes1")
 @pytest.mark.parametrize("axes", ["b", ("a", "b")])
 def test_meshes_of_two_axes_and_replicated_arguments(axes):
     mesh = jax.make_mesh((2, 2), ("a", "b"), (AxisType.Auto,) * 2)
@@ -237,6 +241,7 @@ def partly_mapped(kind, spec, fn, x):
         return program(x), program
 
 
+@pytest.mark.release_except("parts of two rows-0-AxisType.Auto")
 @pytest.mark.parametrize("kind", [AxisType.Explicit, AxisType.Auto])
 @pytest.mark.parametrize("divided", [0, 1, 2])
 @pytest.mark.parametrize(
@@ -257,6 +262,7 @@ def test_an_axis_that_is_not_mapped_may_divide_the_array(kind, divided, move):
         assert not np.array_equal(ours, theirs)
 
 
+@pytest.mark.release_except("AxisType.Explicit-2")
 @pytest.mark.parametrize(
     ("kind", "divided"),
     [(AxisType.Explicit, 1), (AxisType.Explicit, 2), (AxisType.Auto, 1)],
@@ -317,6 +323,7 @@ def test_wrong_axes_are_named_and_a_lost_saving_warns():
         mapped("vmap", lambda x: activations.ppermute(x, "i", PATH))(draw(4, 4096, 2))
 
 
+@pytest.mark.release
 def test_the_recipes_print_what_their_page_shows(capsys):
     page = (Path(__file__).parents[2] / "docs" / "activations.md").read_text("utf-8")
     code, shown = (

@@ -41,6 +41,7 @@ def off(name, rows, honest):
     return np.linalg.norm(found) / np.linalg.norm(honest[0] - honest.mean(0))
 
 
+@pytest.mark.release_except("trimmed_mean")
 @pytest.mark.parametrize("name", ALL)
 def test_aggregators_tolerate_corrupt_rows_up_to_their_breakdown_point(name):
     """The result is near the honest mean for up to `breakdown(N)` corrupt rows.
@@ -77,6 +78,7 @@ def test_aggregation_in_blocks_matches_numpy():
     np.testing.assert_allclose(combine("trimmed_mean")(rows), inner, atol=1e-6)
 
 
+@pytest.mark.release
 def test_aggregating_payloads_equals_aggregating_decoded_vectors():
     codec = compressors.block_topk(0.1, 999)
 

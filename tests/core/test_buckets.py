@@ -12,7 +12,7 @@ from oracles import buckets as oracle
 
 from bagua_jax import buckets
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 PROPERTY = settings(derandomize=True, deadline=None, max_examples=60, database=None)
 MI = 2**20

@@ -51,6 +51,7 @@ def batch(n: int):
     return np.random.default_rng(0).standard_normal((4, 16, 8)).astype(np.float32)[:n]
 
 
+@pytest.mark.release
 def test_a_checkpoint_restores_on_other_devices_and_on_fewer_workers(devices, tmp_path):
     loop = loop_of(Workers.devices(4))
     state, _ = loop.step(loop.init(KEY), batch(4))
@@ -118,6 +119,7 @@ def test_a_newer_format_is_refused_with_the_version_that_wrote_it(tmp_path):
         saving.restore(tmp_path / "1", loop, KEY)
 
 
+@pytest.mark.release_except("3")
 @pytest.mark.parametrize("workers", [2, 3])
 def test_a_checkpoint_with_older_fields_loads(tmp_path, workers):
     """A state with an older set of fields loads, also on another number of workers."""
@@ -235,6 +237,7 @@ for state in resized, restored:
 """
 
 
+@pytest.mark.release
 def test_two_processes_save_and_restore_with_fewer_workers(tmp_path):
     """Two processes resize from two workers each to one, and match a single process."""
     with socket.create_server(("localhost", 0)) as server:

@@ -46,6 +46,7 @@ def exact_distance(tree):
 # --- the average and the distance to it ----------------------------------------------
 
 
+@pytest.mark.release_except("simulate-3")
 @everywhere
 def test_averaged_params_equals_the_mean_over_workers(place, n):
     workers, tree = MAKE[place](n), random_tree(n)
@@ -59,6 +60,7 @@ def test_averaged_params_equals_the_mean_over_workers(place, n):
         np.testing.assert_allclose(got, x.mean(0), rtol=1e-6, atol=1e-7)
 
 
+@pytest.mark.release_except("float16-devices-8")
 @everywhere
 @pytest.mark.parametrize("dtype", [np.float32, np.float16, ml_dtypes.bfloat16])
 def test_consensus_distance_matches_its_formula_and_is_float32(place, n, dtype):
@@ -86,6 +88,7 @@ def test_consensus_distance_measures_a_one_ulp_difference(dtype):
     np.testing.assert_allclose(program(x), exact_distance([x]), rtol=1e-3)
 
 
+@pytest.mark.release_except("float32-8")
 @pytest.mark.parametrize("n", [1, 2, 3, 7, 8])
 @pytest.mark.parametrize("dtype", [np.float32, np.float16, ml_dtypes.bfloat16])
 def test_equal_replicas_have_distance_zero(n, dtype):
@@ -235,6 +238,7 @@ def test_checksum_of_an_empty_tree_is_a_reproducible_uint32_scalar(tree):
     assert int(got) == int(replica_checksum(tree))
 
 
+@pytest.mark.release_except("float8_e4m3fn")
 @pytest.mark.parametrize(
     "dtype", ["int8", "uint8", "int16", "int32", "uint32", "float16", "bfloat16",
               "float8_e4m3fn", "bool", "int4", "uint4"]
@@ -271,6 +275,7 @@ def test_differing_replicas_finds_arrays_wrongly_marked_as_replicated(devices):
         jax.jit(jax.shard_map(step, out_specs=P(), **specs)).lower(params, state, x)
 
 
+@pytest.mark.release_except("devices")
 @pytest.mark.parametrize("place", MAKE)
 def test_checksums_are_equal_only_for_workers_with_equal_trees(place):
     workers = MAKE[place](8)
@@ -288,6 +293,7 @@ def test_checksums_are_equal_only_for_workers_with_equal_trees(place):
 # --- compression error ---------------------------------------------------------------
 
 
+@pytest.mark.release_except("bfloat16")
 @pytest.mark.parametrize("name", ["minmax_uint8", "bfloat16", "identity"])
 def test_compression_error_matches_numpy(name):
     c = {
@@ -305,10 +311,10 @@ def test_compression_error_matches_numpy(name):
     assert (float(got) == 0) == (name == "identity")
 
 
+@pytest.mark.release_except("c3")
 @pytest.mark.parametrize(
     "c", [f() for n, f in compressors.REGISTRY.items() if n != "cast"]
 )
-@pytest.mark.sampled(4)
 def test_compression_error_of_zero_is_zero(c):
     assert float(compression_error(c, jnp.zeros(5), jax.random.key(0))) == 0
 
@@ -320,6 +326,7 @@ def test_compression_error_reveals_nan_and_overflow():
     assert not np.isfinite(float(compression_error(overflowing, jnp.full(2, 1e6))))
 
 
+@pytest.mark.release_except("40")
 @pytest.mark.parametrize("exponent", [-80, -40, 0, 40, 80])
 def test_compression_error_is_scale_free(exponent):
     """Cast commutes with powers of two, so the relative error must not change."""

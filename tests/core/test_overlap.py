@@ -113,6 +113,7 @@ def assert_equal(found, expected):
     jax.tree.map(np.testing.assert_array_equal, found, expected)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "place, shape, name, lag",
     [
@@ -123,7 +124,6 @@ def assert_equal(found, expected):
         ("devices", (2, 4), "bytegrad", 2),
     ],
 )
-@pytest.mark.sampled(3)
 def test_results_match_an_exchange_after_the_backward_pass(place, shape, name, lag):
     """Three steps with error feedback match bit for bit if each part is one bucket.
 
@@ -145,6 +145,7 @@ def test_results_match_an_exchange_after_the_backward_pass(place, shape, name, l
             assert_equal(state.error.owner, owner[part_name])
 
 
+@pytest.mark.release_except("devices")
 @pytest.mark.parametrize("place", ["simulate", "devices"])
 def test_a_pmean_in_the_loss_matches_an_exchange_after_the_backward_pass(place):
     workers = getattr(Workers, place)(4)
@@ -163,6 +164,7 @@ def test_a_pmean_in_the_loss_matches_an_exchange_after_the_backward_pass(place):
         np.testing.assert_allclose(ours, plain, rtol=0, atol=1e-6)
 
 
+@pytest.mark.release
 def test_step_counts_and_prng_keys_are_carried_through_the_backward_pass():
     """The step count advances, and each part uses its own key from overlap.init."""
     workers = Workers.simulate(4)
@@ -207,6 +209,7 @@ def test_delay_until_keeps_its_input_for_any_token():
         assert_equal(jax.jit(overlap.ties.after)(token, x), x)
 
 
+@pytest.mark.release
 def test_traffic_matches_an_exchange_after_the_backward_pass():
     workers = Workers.devices(8)
     exchange = EXCHANGES["bytegrad"](workers.axis_name, PART_BYTES)
@@ -219,6 +222,7 @@ def test_traffic_matches_an_exchange_after_the_backward_pass():
     assert counts[1]["all-to-all"][0] == counts[1]["all-gather"][0] == LAYERS + 1
 
 
+@pytest.mark.release
 def test_accumulated_micro_batch_gradients_are_exchanged_once():
     """The result equals accumulate(...); only the last micro-batch is exchanged."""
     workers = Workers.devices(4)

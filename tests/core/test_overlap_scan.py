@@ -10,6 +10,8 @@ import bagua_jax
 from bagua_jax import Workers, compressors, overlap, wire
 from bagua_jax.algorithms import bytegrad, compressed_mean, gradient_allreduce
 
+pytestmark = pytest.mark.quick
+
 AXIS, LAYERS, WIDTH = "workers", 3, 72  # 5,184 elements per layer
 BYTEGRAD = bytegrad(axis_name=AXIS, error_feedback="both")
 
@@ -95,8 +97,8 @@ def afterwards(exchange, states, batch):
     return {"layers": layers, "rest": rest}, (stacked, {"rest": state})
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", EXCHANGES)
-@pytest.mark.sampled(2)
 def test_results_match_exchanges_after_the_backward_pass(name):
     exchange, shards = EXCHANGES[name]
     workers = Workers.devices(2, shards={"model": shards})
@@ -129,6 +131,7 @@ def test_results_match_exchanges_after_the_backward_pass(name):
         assert own == sent
 
 
+@pytest.mark.release_except("2-0")
 @pytest.mark.parametrize("lag", [0, 1])
 @pytest.mark.parametrize("layers", [1, 2])
 def test_a_scan_over_few_layers_works_in_a_hierarchy(layers, lag):
@@ -212,6 +215,7 @@ def _nnx_layers():
     return lambda p, x: nnx.merge(graph, p)(x), stack
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("layers", [_linen_layers, _nnx_layers])
 def test_layers_of_flax_get_the_mean_gradient(layers):
     """The layers are written as docs/overlap.md says."""

@@ -5,6 +5,8 @@ import pytest
 
 from bagua_jax import sampling
 
+pytestmark = pytest.mark.quick
+
 LENGTHS = np.random.default_rng(0).lognormal(4, 1, 1000)
 
 

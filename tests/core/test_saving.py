@@ -39,6 +39,7 @@ def through_flax(state, folder):
     return flax.serialization.msgpack_restore((folder / "state").read_bytes())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("through", [through_savez, through_flax])
 def test_a_state_is_restored_bit_for_bit(tmp_path, through):
     state = trained()
@@ -77,6 +78,7 @@ def test_saved_float32_loads_as_float64_but_not_the_reverse():
             from_arrays(stored | {"['x']": np.ones(3)}, like)
 
 
+@pytest.mark.release_except("int4-through_savez")
 @pytest.mark.parametrize("through", [through_savez, through_flax])
 @pytest.mark.parametrize(
     "dtype", ["bfloat16", "float16", "float8_e5m2", "int4", "bool"]

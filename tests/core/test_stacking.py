@@ -52,6 +52,7 @@ GRADIENT_SIDE = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", GRADIENT_SIDE)
 def test_stacked_matches_exchanging_each_layer_separately(name):
     """Results match bit for bit and are replicated; all layers share their messages."""
@@ -77,6 +78,7 @@ def test_stacked_matches_exchanging_each_layer_separately(name):
     assert wire.count(program.lower(grads).compile()).messages_per_worker <= sent
 
 
+@pytest.mark.release
 def test_two_stacks_work_and_each_layer_gets_its_own_random_numbers():
     random = compressed_mean(compressors.qsgd(1), axis_name=AXIS, plan="all_gather")
     tx = bagua_jax.stacked(random, ("encoder", "decoder"))
@@ -213,6 +215,7 @@ def test_stacked_layers_under_an_unknown_dict_key_warn():
         dion(axis_name=AXIS).init(model("blocks"))
 
 
+@pytest.mark.release
 def test_dion_updates_stacked_gain_vectors_with_adam():
     """Gains use dion's fallback optimizer: a tiny gradient moves them as Adam would."""
     tx = dion(0.01, axis_name=AXIS, weight_decay=0.0)

@@ -16,6 +16,8 @@ from bagua_jax.elastic import _compile_cache, _worker
 from bagua_jax.elastic._copies import Copies, Copy
 from bagua_jax.elastic._copy_files import Mark
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def compilations(tmp_path, monkeypatch, devices):

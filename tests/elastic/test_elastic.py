@@ -189,6 +189,7 @@ def a_newcomer_dies(run, world):
     kill(run.wait(lambda: run.events("started")[known:])[0]["pid"])
 
 
+@pytest.mark.release
 def test_training_continues_after_every_kind_of_failure(launch, tmp_path):
     limits = "--silent-after 6 --stuck-after 8 --leave-within 5"
     run = launch(f"--elastic 2:3 --restarts 99 {limits}", *PROGRAM, "exact")
@@ -219,6 +220,7 @@ def resources(pid: int) -> np.ndarray:
     return np.min(samples, 0)
 
 
+@pytest.mark.release
 def test_ten_broken_connections_kill_no_process_and_leak_nothing(launch):
     run = launch(f"--elastic 2:2 {PATIENT}", *PROGRAM, "exact")
     first = world = run.training(2)
@@ -239,6 +241,7 @@ def test_ten_broken_connections_kill_no_process_and_leak_nothing(launch):
     run.result()
 
 
+@pytest.mark.release
 def test_a_checkpoint_outlives_the_launcher_and_a_bug_stops_all_workers(launch):
     run = launch(f"--elastic 1:1 {PATIENT}", *PROGRAM, "exact")
     run.training(1)
@@ -260,6 +263,7 @@ def test_a_checkpoint_outlives_the_launcher_and_a_bug_stops_all_workers(launch):
     )
 
 
+@pytest.mark.release
 def test_a_suspension_and_announced_work_end_no_world_and_ctrl_c_says_what_is_lost(
     launch,
 ):
@@ -324,6 +328,7 @@ def two_hosts(monkeypatch):
         yield a, b
 
 
+@pytest.mark.release
 def test_a_host_joins_and_losing_it_discards_only_its_workers_state(
     launch, two_hosts, tmp_path
 ):
@@ -378,6 +383,7 @@ CONFIG = {
 }
 
 
+@pytest.mark.release
 def test_a_config_gives_the_same_metrics_whichever_process_dies(
     launch, tmp_path, monkeypatch
 ):
@@ -412,6 +418,7 @@ def test_a_config_gives_the_same_metrics_whichever_process_dies(
 # --- without a launcher ---
 
 
+@pytest.mark.release
 def test_the_documented_example_trains_without_a_launcher(tmp_path):
     page = (Path(__file__).parents[2] / "docs" / "elastic.md").read_text("utf-8")
     (program,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)

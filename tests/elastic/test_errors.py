@@ -10,6 +10,8 @@ from jax.errors import JaxRuntimeError
 from bagua_jax import elastic
 from bagua_jax.elastic import _errors
 
+pytestmark = pytest.mark.quick
+
 GLOO = "UNKNOWN: Gloo all-reduce failed: Connection closed by peer"
 
 

@@ -8,6 +8,8 @@ import pytest
 from bagua_jax._internal.system.children import free_addresses
 from bagua_jax.elastic import _host_links
 
+pytestmark = pytest.mark.quick
+
 pytest.importorskip("zmq")
 
 

@@ -24,6 +24,8 @@ from bagua_jax.elastic._membership import (
     World,
 )
 
+pytestmark = pytest.mark.quick
+
 LIMITS = Limits(silence=4, step=10, start=60, leave=5, explain=1)
 STEPS = 60
 TICK = 0.1
@@ -398,6 +400,7 @@ KINDS = ["dies", "hangs", "sticks", "aborts", "crashes", "loses", "comes", "goes
 happens = st.tuples(st.floats(0, 40), st.sampled_from(KINDS))
 
 
+@pytest.mark.release
 @settings(max_examples=2000, deadline=None, derandomize=True)
 @given(
     seed=st.integers(0, 2**20),

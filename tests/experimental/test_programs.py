@@ -18,6 +18,8 @@ from bagua_jax import Workers, compressors, primitives, wire, worker_local
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experimental.programs import split
 
+pytestmark = pytest.mark.quick
+
 N, STEPS = 4, 5
 CASES = {  # algorithm, options, whether split and whole steps are bitwise equal
     "gradient_allreduce": ("gradient_allreduce", {}, True),
@@ -86,6 +88,7 @@ def require_same(name, a, b):
 IN_ROUNDS = [(name, 10) for name in ("f16", "bytegrad", "qadam")]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "message_bytes", "donated"),
     [
@@ -94,7 +97,6 @@ IN_ROUNDS = [(name, 10) for name in ("f16", "bytegrad", "qadam")]
         *((name, message_bytes, ()) for name, message_bytes in IN_ROUNDS),
     ],
 )
-@pytest.mark.sampled(3)
 def test_a_split_step_matches_the_unsplit_one_in_values_and_bytes(
     name, message_bytes, donated
 ):
@@ -124,10 +126,10 @@ def test_a_split_step_matches_the_unsplit_one_in_values_and_bytes(
     assert np.mean(sent) == pytest.approx(counted.bytes_per_worker)
 
 
+@pytest.mark.release_except("gradient_allreduce-donated0")
 @pytest.mark.parametrize(
     ("name", "donated"), [*((name, ()) for name in CASES), ("f16", 0)]
 )
-@pytest.mark.sampled(4)
 def test_a_loop_of_steps_matches_separate_calls(name, donated):
     workers, state, step, specs = prepare(name)
     turns = [batch(t) for t in range(4)]
@@ -152,6 +154,7 @@ def test_a_loop_of_steps_matches_separate_calls(name, donated):
         np.testing.assert_array_equal(raw(a), raw(b))
 
 
+@pytest.mark.release
 def test_loop_iterations_share_programs():
     workers, state, step, specs = prepare("bytegrad")
     loop = lambda state, batches: jax.lax.scan(step, state, batches)  # noqa: E731
@@ -256,6 +259,7 @@ def loop_in_a_loop(x, rows):
     return jax.lax.scan(turn, x, rows)
 
 
+@pytest.mark.release_except("loop_in_a_loop")
 @pytest.mark.parametrize(
     "loop", [loop_backwards, loop_without_rows, loop_that_counts, loop_in_a_loop]
 )
@@ -470,6 +474,7 @@ def test_a_thread_runs_exchanges_if_the_process_has_one_device():
     assert kinds.count("exchange") == 2
 
 
+@pytest.mark.release_except("4-shape2")
 @pytest.mark.parametrize("shape", [(N, 3, 7), (N, 16), (N, 5), (N, 1), (2 * N, 4)])
 @pytest.mark.parametrize("message_bytes", [1, 4, 20, 32, 33, 10**6])
 def test_a_chunked_all_to_all_gives_the_same_result_and_total_bytes(

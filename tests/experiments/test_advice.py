@@ -33,6 +33,7 @@ def question(model, name="10gbit", shape=(4, 8), compute=0.2, **options):
     return advice.Question(model, there, "h100", compute)
 
 
+@pytest.mark.release
 def test_the_manual_shows_what_the_command_prints(lab, monkeypatch):
     monkeypatch.setenv("COLUMNS", "100")
     page = (ROOT / "docs" / "choose.md").read_text("utf-8")
@@ -68,6 +69,7 @@ def answer(asked, *labels, plain=advice.ALL_REDUCE):
 STREAMING = "streaming_diloco, 4 bits"
 
 
+@pytest.mark.release_except("350000000.0*")
 @pytest.mark.parametrize(
     ("size", "nodes", "name", "compute", "published", "advised"),
     [
@@ -131,6 +133,7 @@ def test_each_line_gets_only_the_overlap_that_it_has():
     assert advice.predict(option, slow, advice.usual(slow)).step == near(0.4 + 0.05)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("size", "shape", "name", "is_beside"),
     [
@@ -198,6 +201,7 @@ OPTIONS |= {
 }
 
 
+@pytest.mark.release_except("diloco-shape4")
 @pytest.mark.parametrize(
     ("name", "shape"),
     [
@@ -252,6 +256,7 @@ def test_the_pasted_lines_run_and_send_the_predicted_bytes(name, shape):
     assert counted == pytest.approx(predicted.sent, rel=0.01)
 
 
+@pytest.mark.release_except("8-bit gradients")
 @pytest.mark.parametrize("name", [STREAMING, "8-bit gradients"])
 def test_the_lines_shard_a_model_that_needs_it(name):
     params = {"matrix": np.full((256, 384), 1e-3, np.float32)}
@@ -287,6 +292,7 @@ def on_h100s(size, shape):
     return answer(asked, "8-bit gradients", "diloco", "FSDP, 8 bits"), asked
 
 
+@pytest.mark.release_except("24000000000.0-shape2-8-bit gradients-8")
 @pytest.mark.parametrize(
     ("size", "shape", "advised", "shards"),
     [

@@ -30,6 +30,7 @@ def metrics(folder: Path) -> list[dict]:
     return [json.loads(x) for x in (folder / "metrics.jsonl").read_text().splitlines()]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("workers", [2, 3, 4])
 def test_a_run_continues_with_another_number_of_workers(lab, parent, workers):
     changes = {"workers": workers, "steps": 10, **TASK}
@@ -78,6 +79,7 @@ def test_a_child_run_starts_from_the_mean_of_per_worker_parameters(lab, devices)
     assert first["consensus/distance_sq"] == 0
 
 
+@pytest.mark.release
 def test_an_interrupted_child_resumes_from_its_own_checkpoint(lab, parent):
     flags = ("--algorithms", "bytegrad", "--resume-from", str(parent))
     changes = {"workers": 2, "steps": 10, **TASK}
@@ -92,6 +94,7 @@ def test_an_interrupted_child_resumes_from_its_own_checkpoint(lab, parent):
     assert json.loads((child / "summary.json").read_text())["ancestors"]
 
 
+@pytest.mark.release_except("changes0-flags0-the algorithm of .* is bytegrad")
 @pytest.mark.parametrize(
     ("changes", "flags", "message"),
     [
@@ -171,8 +174,8 @@ def stopped_after(lab, monkeypatch, step, *flags, **changes):
         assert lab.run(*flags, checkpoint_every=step, **changes)[0] == 1
 
 
+@pytest.mark.release_except("7")
 @pytest.mark.parametrize("seed", range(10))
-@pytest.mark.sampled(3)
 def test_a_run_that_is_stopped_and_continued_equals_the_whole_run(
     lab, monkeypatch, seed
 ):
@@ -218,6 +221,7 @@ def test_a_schedule_and_a_constant_rate_continue_each_other(lab):
     np.testing.assert_allclose(found[".params"], whole[".params"], rtol=1e-5)
 
 
+@pytest.mark.release_except("0.1-changes2-has seen test samples")
 @pytest.mark.parametrize(
     ("rate", "changes", "words"),
     [
@@ -236,6 +240,7 @@ def test_a_continuation_that_differs_from_one_run_warns(lab, rate, changes, word
     assert lab.lines()[0]["eval/excess_loss"] != lab.lines()[-1]["eval/excess_loss"]
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("always::UserWarning")
 def test_a_run_that_an_earlier_version_resumed_asks_to_be_repeated(lab, parent):
     flags = ("--algorithms", "bytegrad", "--resume-from", str(parent))
@@ -247,6 +252,7 @@ def test_a_run_that_an_earlier_version_resumed_asks_to_be_repeated(lab, parent):
     assert lab.run(*flags, "--overwrite", output="child", **TASK)[::2] == (0, "")
 
 
+@pytest.mark.release
 def test_a_resumed_run_can_begin_to_store_only_its_own_parts(lab):
     def run(output, parent=None, workers=4, **more):
         flags = ["--resume-from", str(of(lab, parent))] if parent else []

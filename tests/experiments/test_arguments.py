@@ -22,6 +22,8 @@ from bagua_jax.experiments.config import (
 from bagua_jax.experiments.runs._training import batched
 from bagua_jax.topologies import Topology
 
+pytestmark = pytest.mark.quick
+
 SIGN = compressors.sign()
 
 
@@ -105,6 +107,7 @@ def test_both_gradient_functions_pass_the_check_and_are_clipped(own):
     assert jax.vmap(step, axis_name="w")(jnp.full((1, 1), 8.0)).item() == 3
 
 
+@pytest.mark.release_except("diloco-8")
 @pytest.mark.parametrize(
     ("name", "warmup"),
     [

@@ -22,6 +22,8 @@ from bagua_jax.experiments.runs._files import checkpoint, folders, integrity
 from bagua_jax.experiments.runs._training import asynchronous
 from bagua_jax.experiments.runs.finished import load
 
+pytestmark = pytest.mark.quick
+
 PACE = ("--pace", "0.004", "0.008")
 
 
@@ -44,6 +46,7 @@ def run_async(lab, monkeypatch):
     return run
 
 
+@pytest.mark.release
 def test_async_model_average_is_recorded_and_its_replay_matches(run_async):
     algorithm = {"name": "async_model_average", "local_steps": 1, "label": "mean"}
     status, out, err, folder = run_async("--replay", *PACE, algorithms=[algorithm])
@@ -67,6 +70,7 @@ def test_async_model_average_is_recorded_and_its_replay_matches(run_async):
     assert "median staleness, steps" in (folder / "page.html").read_text()
 
 
+@pytest.mark.release
 def test_diloco_islands_finish_with_the_same_model(run_async):
     diloco = {"name": "diloco", "local_steps": 5, "label": "diloco"}
     flags = ("--exchange", "islands")
@@ -81,6 +85,9 @@ def test_diloco_islands_finish_with_the_same_model(run_async):
     assert len(read_records(Folder(run / "store"))) == 4
 
 
+@pytest.mark.release_except(
+    "flags5-changes5-why5", "flags7-changes7-why7", "flags10-changes10-why10"
+)
 @pytest.mark.parametrize(
     ("flags", "changes", "why"),
     [
@@ -201,6 +208,7 @@ def saved_by(run) -> list[checkpoint.WorkerCheckpoint]:
     return [saved for saved in found if saved is not None]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("exchange", ["rounds", "pairs"])
 def test_an_interrupted_run_resumes(interrupted, exchange):
     algorithm = {"name": "async_model_average", "local_steps": 1, "label": "mean"}
@@ -231,6 +239,7 @@ def test_an_interrupted_run_resumes(interrupted, exchange):
     assert distance[-1] < distance[0]
 
 
+@pytest.mark.release
 def test_ctrl_c_stops_a_run_and_the_same_command_resumes_it(run_async, lab):
     """The run also continues after its folder has been moved."""
     algorithm = {"name": "async_model_average", "local_steps": 1, "label": "mean"}
@@ -274,6 +283,7 @@ if '--worker' in sys.orig_argv:
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("exchange", "struck", "strike", "said"),
     [
@@ -284,7 +294,6 @@ if '--worker' in sys.orig_argv:
         ("pairs", "01", KILL.format(9), "was killed by SIGKILL"),
     ],
 )
-@pytest.mark.sampled(2)
 def test_a_worker_that_dies_or_hangs_is_started_again(
     run_async, monkeypatch, tmp_path, exchange, struck, strike, said
 ):
@@ -325,6 +334,7 @@ def test_a_worker_that_dies_or_hangs_is_started_again(
         assert all(start >= 4 for start in starts[1:]), starts
 
 
+@pytest.mark.release
 def test_a_permanent_failure_of_one_worker_fails_the_run(
     run_async, monkeypatch, tmp_path
 ):
@@ -346,6 +356,7 @@ def test_a_permanent_failure_of_one_worker_fails_the_run(
     assert lines[-1]["step"] == 20
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:.*local_steps is 1,000,000")
 def test_async_model_average_workers_resume_from_the_mean_of_their_models(interrupted):
     """Algorithms assume equal models at the start, so resumed workers average first."""
@@ -370,6 +381,7 @@ def test_async_model_average_workers_resume_from_the_mean_of_their_models(interr
         assert last == 2.5
 
 
+@pytest.mark.release
 def test_a_folder_that_is_locked_or_belongs_to_another_run_is_refused(run_async, lab):
     algorithm = {"name": "async_model_average", "local_steps": 1, "label": "mean"}
     folder = lab.root / "runs" / "small" / "async-mean-s0"
@@ -382,6 +394,7 @@ def test_a_folder_that_is_locked_or_belongs_to_another_run_is_refused(run_async,
     assert run_async("--overwrite", algorithms=[algorithm], steps=6)[0] == 0
 
 
+@pytest.mark.release_except("islands-drop-0")
 @pytest.mark.parametrize(
     ("exchange", "policy", "expected"),
     [("pairs", "stop", 1), ("pairs", "drop", 0), ("islands", "drop", 0)],

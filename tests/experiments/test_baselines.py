@@ -13,6 +13,8 @@ from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments.config._baselines import BASELINES
 from bagua_jax.experiments.runs._files import checkpoint
 
+pytestmark = pytest.mark.quick
+
 N, RATE, H, STEPS, SEED = 6, 0.1, 10, 40, 1
 COMMON = {
     "where": "simulate",
@@ -75,6 +77,7 @@ def assert_equals(paper, found):
     np.testing.assert_allclose(state[".params"], due[-1][:rows], rtol=0, atol=1e-11)
 
 
+@pytest.mark.release_except("FedProx")
 @pytest.mark.parametrize("name", [x.name for x in BASELINES])
 def test_the_printed_line_runs_the_method_of_the_paper(lab, name):
     status, out, _ = lab.main("list", name.lower())

@@ -117,6 +117,7 @@ few = settings(
 )
 
 
+@pytest.mark.release
 @few
 @given(text=wrong_trees())
 @example(text="algorithms: [{name: qadam, learning_rate: .nan}]")
@@ -133,6 +134,7 @@ def test_wrong_text_causes_no_traceback(answer, capsys, text):
     answer(capsys, text)
 
 
+@pytest.mark.release
 @few
 @given(
     text=st.sampled_from(TEXTS),

@@ -11,6 +11,8 @@ from bagua_jax.experiments.runs._processes import supervise
 from bagua_jax.network import measuring
 from bagua_jax.primitives import bare_collective
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(autouse=True)
 def tiny(monkeypatch):
@@ -18,6 +20,7 @@ def tiny(monkeypatch):
     monkeypatch.setattr(calibrated, "CODECS", calibrated.CODECS[:1])
 
 
+@pytest.mark.release
 def test_calibrate_writes_a_network_file_for_local_devices(lab):
     path = lab.root / "here.yaml"
     flags = "--quick", "--workers", "4", "--output", str(path)
@@ -44,6 +47,7 @@ def test_calibrate_with_one_worker_says_that_it_has_no_links_to_measure(lab):
     assert "minmax_uint8" in out
 
 
+@pytest.mark.release
 def test_links_inside_and_between_nodes_are_timed_separately():
     rows = measuring.time_exchanges(Workers.devices(4), (64, 4096), per_node=2)
     assert {row.kind for row in rows} == {

@@ -11,6 +11,8 @@ from bagua_jax._internal.jaxprs.samples import dependence
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.tasks import _chunks, from_model
 
+pytestmark = pytest.mark.quick
+
 RNG = np.random.default_rng(0)
 X, Y = RNG.normal(size=(101, 50)), RNG.integers(3, size=101)
 W = RNG.normal(size=(50, 3))
@@ -35,6 +37,7 @@ def little_memory(monkeypatch):
     monkeypatch.setattr(_chunks, "_MAX_BYTES", 500)
 
 
+@pytest.mark.release_except("7")
 @pytest.mark.parametrize("samples", [1, 7, 1000])
 def test_every_sample_counts_once(little_memory, samples):
     z = X @ W
@@ -142,6 +145,7 @@ def equinox_layers(key):
     )
 
 
+@pytest.mark.release_except("flax")
 @pytest.mark.parametrize("model", [Layers(), equinox_layers], ids=["flax", "equinox"])
 def test_the_usual_layers_are_evaluated_in_chunks(little_memory, model):
     tokens = np.zeros((101, 6), int)

@@ -19,6 +19,8 @@ from bagua_jax.experiments.runs._files import integrity
 from bagua_jax.experiments.runs._training import program
 from bagua_jax.experiments.runs.finished import Finished
 
+pytestmark = pytest.mark.quick
+
 PUBLISHED = [name for name in config.shipped() if name.startswith("published/")]
 
 SUMMARIES = {
@@ -310,6 +312,7 @@ def test_all_published_configs_are_found():
 
 
 # The config fp8_scale causes this warning on purpose.
+@pytest.mark.release_except("published/local_sgd_bias", "published/powersgd_rank")
 @pytest.mark.filterwarnings("ignore:.*the code needs a scale")
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_published_configs_have_a_header_and_claims(name):
@@ -337,6 +340,7 @@ def test_published_configs_have_a_header_and_claims(name):
     assert config.read_yaml(path_of_copy)["claims"] == list(experiment.claims)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["ef_signsgd", "top1_divergence"])
 def test_the_fastest_published_claims_hold(lab, name):
     """``make published`` checks the slower configs."""

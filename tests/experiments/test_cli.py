@@ -21,6 +21,8 @@ from bagua_jax.experiments._catalog import lists, manual, stored_lists
 from bagua_jax.experiments.runs._files import checkpoint, integrity
 from bagua_jax.experiments.runs._training import loop, progress
 
+pytestmark = pytest.mark.quick
+
 
 def python(*argv: str, cwd, **env: str) -> subprocess.CompletedProcess:
     """Run Python outside this process, on its own host devices."""
@@ -72,6 +74,7 @@ def test_help_and_lists_need_no_jax(tmp_path):
 STORE_LISTS = "run python -m bagua_jax.experiments._catalog.lists"
 
 
+@pytest.mark.release_except("plan")
 @pytest.mark.parametrize("command", ["run", "sweep", "tune", "async", "plan", "wire"])
 def test_a_command_without_flags_equals_one_that_repeats_a_default(command):
     """Without flags the parser is skipped, which must not change the result."""
@@ -80,6 +83,7 @@ def test_a_command_without_flags_equals_one_that_repeats_a_default(command):
         assert cli.parse([command, name]) == cli.parse([command, name, "--seed", seed])
 
 
+@pytest.mark.release
 def test_training_starts_without_the_imports_of_the_report(tmp_path):
     code = (
         "import sys\n"
@@ -109,6 +113,7 @@ def test_help_has_one_line_for_each_command(lab):
     assert "--target" in own and "--steps" not in own and "--steps" in fields
 
 
+@pytest.mark.release
 def test_a_run_prints_its_progress_and_writes_the_report_before_figures(lab):
     lab.draws = True
     two = {"algorithms": ["gradient_allreduce", "bytegrad"], "sweep": {"seed": "0..1"}}
@@ -214,6 +219,7 @@ def test_list_shows_the_details_of_one_name(lab):
     assert status == 2 and "'bytegrad'" in err
 
 
+@pytest.mark.release
 def test_every_algorithm_has_a_command_that_tries_it_out(lab):
     """All algorithms are built and traced, but only the last one is trained."""
     commands = [
@@ -242,6 +248,7 @@ def test_formulas_in_the_manual_contain_no_latex():
 # --- bad usage: exit status 2, a message with field and value, no traceback ---
 
 
+@pytest.mark.release_except("run demo --algorithms qadam-")
 @pytest.mark.parametrize(
     ("argv", "words"),
     [
@@ -473,6 +480,7 @@ def test_flags_override_the_config(lab):
     assert lab.folder("bytegrad").name.endswith("-s3")
 
 
+@pytest.mark.release
 def test_a_run_saves_figures_and_results_with_each_algorithms_traffic(lab):
     mean = {"name": "async_model_average", "local_steps": 3, "warmup_steps": 4}
     lab.draws = True
@@ -504,6 +512,7 @@ def test_a_run_saves_figures_and_results_with_each_algorithms_traffic(lab):
     assert average["eval/excess_loss"] < low < high
 
 
+@pytest.mark.release
 def test_simulation_and_devices_agree(lab):
     algorithms = [
         "gradient_allreduce",
@@ -583,6 +592,7 @@ def user_module(lab, monkeypatch):
         sys.modules.pop(name, None)
 
 
+@pytest.mark.release_except("ready")
 @pytest.mark.parametrize("attribute", ["line", "ready"])
 def test_a_task_can_be_given_by_import_path(lab, user_module, attribute):
     status, out, _ = lab.run(task=f"{user_module}:{attribute}", steps=60)
@@ -609,6 +619,7 @@ def test_a_broken_task_fails_without_a_traceback(lab, user_module, attribute, wo
     assert any("Traceback" in log for log in logs) == (attribute == "not_a_mean")
 
 
+@pytest.mark.release
 def test_the_run_command_creates_one_cpu_device_per_worker(tmp_path):
     # Without any environment variable, 3 workers run on any number of cores.
     flags = "--where devices --workers 3 --steps 4 --algorithms bytegrad".split()
@@ -624,6 +635,7 @@ def test_the_run_command_creates_one_cpu_device_per_worker(tmp_path):
 # --- the documented results of the demo ---
 
 
+@pytest.mark.release
 def test_the_shipped_demo_reaches_its_stated_results(tmp_path):
     done = bagua_jax("run", "demo", cwd=tmp_path)
     assert done.returncode == 0, done.stderr

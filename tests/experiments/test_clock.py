@@ -11,6 +11,8 @@ from bagua_jax.experiments._reports import clock
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config.messages import ConfigError
 
+pytestmark = pytest.mark.quick
+
 
 def run(algorithm: str) -> config.Run:
     algorithms = config.parse_algorithms(algorithm)

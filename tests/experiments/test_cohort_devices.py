@@ -12,6 +12,8 @@ import pytest
 from bagua_jax.experiments.runs._federated import dealing, epochs, memory
 from bagua_jax.experiments.runs._training import devices as run_devices
 
+pytestmark = pytest.mark.quick
+
 COMMON = {
     "task": "own_federated:task(has_state=true, dropout=true)",
     "workers": 5,
@@ -66,7 +68,7 @@ def assert_close(lab, where):
         assert ours == pytest.approx(due, rel=1e-4, abs=1e-6)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.release
 @pytest.mark.parametrize("name", METHODS)
 def test_epochs_have_the_same_bytes_on_any_number_of_devices(
     lab, plain, monkeypatch, name
@@ -85,6 +87,7 @@ def test_epochs_have_the_same_bytes_on_any_number_of_devices(
     )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["scaffold", "topk"])
 def test_large_leaves_are_divided_among_the_devices(lab, plain, monkeypatch, name):
     run(lab, "simulate", config(name, EPOCHS))
@@ -103,7 +106,7 @@ def test_large_leaves_are_divided_among_the_devices(lab, plain, monkeypatch, nam
     assert_close(lab, "devices")
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["scaffold", "topk", "owners", "fednova"])
 def test_fixed_steps_on_devices_continue_inside_a_round(lab, plain, monkeypatch, name):
     fields = config(name, STEPS)
@@ -115,7 +118,7 @@ def test_fixed_steps_on_devices_continue_inside_a_round(lab, plain, monkeypatch,
     assert_close(lab, "devices")
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.release
 @pytest.mark.parametrize("places", [("simulate", "devices"), ("devices", "simulate")])
 def test_resume_from_moves_between_simulation_and_devices(lab, plain, places):
     fields = config("scaffold", STEPS) | {"optimizer": "sgd(0.05, momentum=0.5)"}
@@ -132,6 +135,7 @@ def test_resume_from_moves_between_simulation_and_devices(lab, plain, places):
     assert lab.lines("it", "second")[-1] == pytest.approx(last, rel=1e-4, abs=1e-6)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("fields", [EPOCHS, STEPS], ids=["epochs", "steps"])
 def test_launch_continues_on_another_number_of_processes(lab, plain, fields):
     fields = config("scaffold", fields)
@@ -158,6 +162,7 @@ def test_launch_continues_on_another_number_of_processes(lab, plain, fields):
     assert "continues after" in (lab.folder("it", "processes") / "log.txt").read_text()
 
 
+@pytest.mark.release_except("2")
 @pytest.mark.parametrize("batch", [2, "full"])
 def test_a_measured_round_compiles_nothing(lab, plain, monkeypatch, batch):
     take, events, inside = epochs.Epochs.take, [], []

@@ -43,6 +43,7 @@ def test_the_target_is_the_best_value_that_all_runs_reach():
     assert aligned.reached(runs, "eval/accuracy") == (0.8, [10, 20])
 
 
+@pytest.mark.release
 def test_runs_of_separate_commands_are_put_on_common_axes(lab):
     first = {"where": "simulate", "algorithms": ["gradient_allreduce", QADAM]}
     lab.run(output="monday", **first)
@@ -179,6 +180,7 @@ def test_no_color_is_used_twice():
         assert len({to_hex(figures.line_style(i)["color"]) for i in range(60)}) == 60
 
 
+@pytest.mark.release_except("2.5")
 @pytest.mark.parametrize("decades", [1, 1.6, 2.5, 4, 9])
 def test_labels_of_a_shared_axis_do_not_overlap(decades):
     with figures.drawing() as plt:
@@ -191,6 +193,7 @@ def test_labels_of_a_shared_axis_do_not_overlap(decades):
         assert all(box.count_overlaps(boxes) == 1 for box in boxes)
 
 
+@pytest.mark.release
 def test_tasks_are_not_ranked_against_each_other(lab):
     lab.run(where="simulate")
     lab.run(where="simulate", task="digits", experiment="other", steps=6)
@@ -223,6 +226,7 @@ def test_runs_that_cannot_be_read_are_left_out_and_named(lab):
         assert f"{lab.folder('bytegrad')} has not finished" in err
 
 
+@pytest.mark.release_except("flags1---figure: must end in .png, .svg or .pdf")
 @pytest.mark.parametrize(
     ("flags", "message"),
     [

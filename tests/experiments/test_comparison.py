@@ -28,6 +28,7 @@ def labels(lab) -> list[tuple[str, bool]]:
     return [(r["label"], r["earlier"]) for r in results(lab)["results"]]
 
 
+@pytest.mark.release
 def test_runs_of_separate_commands_join_one_comparison(lab):
     lab.draws = True
     status, out, _ = lab.run("--algorithms", "late", **MORE)
@@ -129,6 +130,7 @@ def test_only_one_of_two_unlisted_runs_with_the_same_label_is_compared(lab):
     assert ["label" in left["because"] for left in found["left_out"]] == [True]
 
 
+@pytest.mark.release_except("metrics.jsonl")
 @pytest.mark.parametrize("name", ["config.yaml", "summary.json", "metrics.jsonl"])
 def test_damaged_and_foreign_folders_are_not_compared(lab, name):
     lab.run("--algorithms", "byte", **MORE)
@@ -145,6 +147,7 @@ def test_damaged_and_foreign_folders_are_not_compared(lab, name):
     assert name in left["because"]
 
 
+@pytest.mark.release
 def test_a_folder_that_was_moved_is_compared(lab):
     lab.run("--algorithms", "byte", **MORE)
     shutil.move(lab.root / "runs", lab.root / "moved")

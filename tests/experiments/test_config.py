@@ -20,7 +20,7 @@ from bagua_jax.experiments.config import (
     catalog,
 )
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 BASE = ExperimentConfig(
     experiment="e", task="quadratic", algorithms=(AlgorithmConfig("bytegrad"),)

@@ -109,19 +109,19 @@ def test_a_copy_gets_the_arguments_of_its_original(lab, monkeypatch, name):
     assert declared(copy.algorithm.name) == declared(name)
 
 
-@pytest.mark.sampled(10)
+@pytest.mark.release
 @pytest.mark.parametrize("name", one_for_each_keyword())
 def test_a_copy_has_the_curves_and_bytes_of_its_original(lab, monkeypatch, name):
     compare(lab, monkeypatch, name, {})
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.release_except("scaffold")
 @pytest.mark.parametrize("name", [x for x in OURS if REGISTRY[x].sampling])
 def test_a_copy_is_sampled_like_its_original(lab, monkeypatch, name):
     compare(lab, monkeypatch, name, SAMPLED)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.release
 @pytest.mark.parametrize(
     "name", ["scaffold", "local_sgd", "diloco", "slowmo", "sparse_loco"]
 )

@@ -12,6 +12,8 @@ from bagua_jax.experiments._reports import curves_from_files
 from bagua_jax.experiments._reports.curves_from_files import read_curve, read_curves
 from bagua_jax.experiments.config.messages import RunError
 
+pytestmark = pytest.mark.quick
+
 TENSORBOARD = "Wall time,Step,Value\n100.0,0,0.5\n117.0,1,0.75\n"
 
 
@@ -39,6 +41,7 @@ def ends(path) -> dict[str, dict[str, float]]:
     return {run.label: run.metrics[-1] for run in read_curves(path)}
 
 
+@pytest.mark.release_except("trainLoss,trainAcc,validLoss,validAcc")
 @pytest.mark.parametrize(
     "names",
     [
@@ -209,6 +212,7 @@ def test_the_evaluation_of_all_data_is_preferred_to_that_of_batches(file):
         assert read_curve(file(text)).summary["eval/loss"] == 5
 
 
+@pytest.mark.release_except("trainloss-valloss-nll")
 @pytest.mark.parametrize(
     ("train", "held_out", "other"),
     [

@@ -116,6 +116,7 @@ def test_networks_match_the_equivalent_flax_modules():
     assert programs[0] == programs[1]
 
 
+@pytest.mark.release_except("3")
 @pytest.mark.parametrize("workers", [3, 8])
 def test_the_quadratics_optimum_is_exact_and_workers_differ(workers):
     task = tasks.quadratic()
@@ -141,6 +142,7 @@ def test_the_quadratics_excess_loss_is_the_loss_above_the_minimum():
     )
 
 
+@pytest.mark.release_except("digits-1438-359-4810")
 @pytest.mark.parametrize(
     ("name", "train", "test", "numbers"),
     [("mnist5k", 4000, 1000, 52266), ("digits", 1438, 359, 4810)],
@@ -187,6 +189,7 @@ def test_invalid_task_names_are_refused(name, words):
         assert word in str(caught.value)
 
 
+@pytest.mark.release_except("1")
 @pytest.mark.parametrize("alpha", [1e-6, 1, 10, 100])
 def test_no_worker_gets_the_leftovers_of_a_fair_dirichlet(alpha):
     labels = np.arange(8003) % 10

@@ -25,6 +25,7 @@ def accuracy(lab, monkeypatch):
     return train
 
 
+@pytest.mark.release
 def test_a_mapped_file_of_tokens_trains_without_a_copy(lab, accuracy):
     (np.arange(5000) % 11).astype(np.uint16).tofile(lab.root / "train.bin")
     arguments = f"path={lab.root}/train.bin, vocabulary=11, window=8"

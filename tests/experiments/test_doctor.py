@@ -9,6 +9,8 @@ import pytest
 
 from bagua_jax.experiments.runs._processes import connectivity
 
+pytestmark = pytest.mark.quick
+
 KINDS = ["ok"] * 7 + ["next"] * 2
 LAUNCHERS = ("SLURM_", "OMPI_", "RANK", "WORLD_SIZE", "MASTER_", "GLOO_", "BAGUA_JAX_")
 
@@ -188,6 +190,7 @@ def may_make_namespaces() -> bool:
         return False
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not may_make_namespaces(), reason="needs network namespaces")
 def test_two_hosts_connect_through_the_interfaces_that_doctor_approves():
     """Two hosts connect through the interfaces that GLOO_SOCKET_IFNAME names.

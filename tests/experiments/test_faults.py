@@ -43,6 +43,7 @@ def poison(monkeypatch, steps, workers=(2,), value=np.nan) -> None:
     monkeypatch.setattr(Shards, "indices", indices)
 
 
+@pytest.mark.release_except("devices")
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 def test_a_worker_with_a_non_finite_loss_is_named(lab, monkeypatch, where):
     poison(monkeypatch, {6})
@@ -52,6 +53,7 @@ def test_a_worker_with_a_non_finite_loss_is_named(lab, monkeypatch, where):
     assert [line["step"] for line in lab.lines()] == list(range(6))
 
 
+@pytest.mark.release_except("gradient_allreduce")
 @pytest.mark.parametrize("label", ["gradient_allreduce", "low_precision_decentralized"])
 def test_a_skipped_step_leaves_the_state_unchanged(lab, monkeypatch, label):
     changes = {"algorithms": [label], "on_nan": "skip"}
@@ -90,6 +92,7 @@ def trap(x, kind):
 trap.defjvps(lambda dx, out, x, kind: jnp.where(kind == 1, jnp.nan, 0.0) * dx, None)
 
 
+@pytest.mark.release_except("2")
 @pytest.mark.parametrize("kind", [1, 2])
 def test_a_non_finite_gradient_or_loss_alone_skips_the_step(lab, monkeypatch, kind):
     """One worker has a NaN gradient and a finite loss, or the other way round."""
@@ -125,6 +128,7 @@ def test_an_update_that_is_not_finite_is_skipped(lab, monkeypatch):
     assert lab.lines()[7]["train/loss"] < 1e3
 
 
+@pytest.mark.release_except("simulate")
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 def test_a_step_with_a_non_finite_loss_on_all_workers_is_skipped(
     lab, monkeypatch, where
@@ -226,6 +230,7 @@ def test_a_full_disk_stops_the_run_and_corrupts_nothing(lab, monkeypatch):
         assert look("decentralized", "full") == look("decentralized", "whole")
 
 
+@pytest.mark.release
 def test_a_full_disk_is_reported_in_one_line(lab, monkeypatch):
     # The compilation cache would also report the full disk.
     monkeypatch.setenv("JAX_ENABLE_COMPILATION_CACHE", "false")

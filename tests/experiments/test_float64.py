@@ -15,6 +15,7 @@ from bagua_jax.experiments.runs._training import float64
 WIDE = {"task": "breast_cancer", "batch_size": "full", "compute": "float64"}
 
 
+@pytest.mark.release_except("simulate")
 @pytest.mark.filterwarnings("ignore:.* full leaves out 1 of the 569")
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 def test_gradient_descent_equals_numpy_and_sends_eight_bytes(lab, where):
@@ -40,6 +41,7 @@ def test_gradient_descent_equals_numpy_and_sends_eight_bytes(lab, where):
     assert summary["epochs"] == 12
 
 
+@pytest.mark.release_except("algorithm3-bytegrad")
 @pytest.mark.parametrize(
     ("algorithm", "named"),
     [
@@ -72,6 +74,7 @@ def test_a_run_warns_of_a_loss_in_float32(lab, monkeypatch):
     assert "float32" in (lab.folder() / "log.txt").read_text()
 
 
+@pytest.mark.release_except("round_robin")
 @pytest.mark.parametrize(
     "name",
     ["randk(0.1, scaled=false)", "topk(0.1)", "block_topk(0.1, 300)", "round_robin"],

@@ -44,6 +44,7 @@ def reachable():
     shutil.rmtree(folder)
 
 
+@pytest.mark.release_except("runs/small/RUN")
 @pytest.mark.parametrize("locked", ["runs", "runs/small", "runs/small/RUN"])
 def test_the_error_for_a_read_only_folder_names_it_and_gives_advice(
     lab, reachable, locked
@@ -71,6 +72,7 @@ def test_the_error_for_a_read_only_folder_names_it_and_gives_advice(
     assert set(reachable.rglob("*")) == before
 
 
+@pytest.mark.release_except("8")
 @pytest.mark.parametrize("nth", [1, 2, 5, 8])
 def test_a_full_disk_is_reported_and_the_run_resumes_without_data_loss(
     lab, monkeypatch, nth
@@ -139,6 +141,7 @@ def test_two_commands_cannot_use_one_folder_at_once(lab):
     assert "finished before" in lab.run()[1]
 
 
+@pytest.mark.release_except("-n'\"$(x)")
 @pytest.mark.parametrize("name", ["two words", "Größe 例 #1 50% ?a=b&c", "-n'\"$(x)"])
 def test_runs_work_in_folders_with_unusual_names(lab, name):
     output = f"{name}/runs"
@@ -150,6 +153,7 @@ def test_runs_work_in_folders_with_unusual_names(lab, name):
     assert "finished before" in lab.run(output=output)[1]
 
 
+@pytest.mark.release
 def test_asynchronous_runs_work_in_folders_with_unusual_names(lab, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
     small = {"workers": 2, "steps": 6, "checkpoint_every": 2, "eval_every": 2}

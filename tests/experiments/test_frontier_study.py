@@ -8,7 +8,7 @@ import pytest
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.studies import frontier
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 
 def finished(label: str, name: str, falls: float, elements: int) -> Finished:

@@ -7,7 +7,7 @@ import pytest
 from bagua_jax.experiments.studies import goodput as study
 from bagua_jax.experiments.studies.goodput import Failure, Recovery, goodput
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 ONE = [Failure(25, 0, 20)]
 
 

@@ -17,6 +17,8 @@ from bagua_jax.experiments import cli, config, tasks
 from bagua_jax.experiments.config import ConfigError, catalog, optimizers
 from bagua_jax.experiments.tasks import _image_files, _image_models, _images, _memory
 
+pytestmark = pytest.mark.quick
+
 RNG = np.random.default_rng(0)
 X, Y = RNG.integers(256, size=(12, 32, 32, 3), dtype=np.uint8), np.arange(12) % 10
 ROWS = X.transpose(0, 3, 1, 2).reshape(12, -1)
@@ -291,6 +293,7 @@ def test_wrong_data_are_named(tmp_path, write, message):
         tasks.load(f"images(path={tmp_path})")
 
 
+@pytest.mark.release_except("lenet-True-44426")
 @pytest.mark.parametrize(
     ("model", "is_mnist", "count"),
     [
@@ -337,6 +340,7 @@ class FirstPixels(nn.Module):
         return gain * x.reshape(len(x), -1)[:, : self.num_classes]
 
 
+@pytest.mark.release_except("False")
 @pytest.mark.parametrize("standardize", [True, False])
 def test_an_own_model_gets_scaled_images_and_tests_are_not_augmented(
     tmp_path, standardize
@@ -365,6 +369,7 @@ def test_a_class_of_nnx_gets_its_arguments():
     assert _images._build(Net, "", 7, {})(jax.random.key(0)).bias.shape == (7,)
 
 
+@pytest.mark.release
 def test_a_config_trains_on_images(lab):
     npz(lab.root, X[:, :16, :16])
     status, _, err = lab.run(

@@ -13,6 +13,8 @@ from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._files import integrity
 from bagua_jax.experiments.runs._files.integrity import Journal, Unchecked
 
+pytestmark = pytest.mark.quick
+
 RECORDS = [{"step": i, "train/loss": 1 / (i + 1), "ü": None} for i in range(8)]
 
 

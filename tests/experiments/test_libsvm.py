@@ -101,6 +101,7 @@ def test_other_files_are_refused_with_the_cause(load, content, words):
         load(content)
 
 
+@pytest.mark.release_except("shape3-1.0-0.0001")
 @pytest.mark.parametrize(
     ("shape", "scale", "l2"),
     [
@@ -147,6 +148,7 @@ def test_the_advice_for_a_file_works(load, tmp_path, name):
     assert name in tasks.load(re.findall("`task: (.*)`", str(error.value))[0]).title
 
 
+@pytest.mark.release_except("narrow0")
 @pytest.mark.parametrize("narrow", [slice(30), slice(30, None)])
 def test_the_nonconvex_penalty_and_a_test_file_of_another_width(load, tmp_path, narrow):
     x, y = problem()
@@ -222,6 +224,7 @@ def ragged():
     return x * kept, y
 
 
+@pytest.mark.release_except("logistic")
 @pytest.mark.parametrize("loss", ["logistic", "squares"])
 def test_sparse_rows_give_the_numbers_of_dense_rows(load, monkeypatch, loss):
     def numbers():
@@ -252,6 +255,7 @@ def test_programs_that_read_dense_rows_get_them_from_a_sparse_file(load, monkeyp
     np.testing.assert_allclose(task.loss(w, dense), task.loss(w, batch), rtol=1e-12)
 
 
+@pytest.mark.release_except("1000000")
 @pytest.mark.parametrize("dense", [0, 10**6])
 def test_formulas_have_the_constants_of_the_file(load, monkeypatch, dense):
     monkeypatch.setattr(_libsvm_rows, "_ALWAYS_DENSE", dense)
@@ -278,6 +282,7 @@ def test_formulas_have_the_constants_of_the_file(load, monkeypatch, dense):
         resolved("mu", "nonconvex=0.1")
 
 
+@pytest.mark.release_except("simulate")
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 def test_a_sparse_file_trains_at_the_rate_of_a_formula(lab, monkeypatch, where):
     monkeypatch.setattr(_libsvm_rows, "_ALWAYS_DENSE", 0)

@@ -16,10 +16,13 @@ from bagua_jax.experiments import config, load
 from bagua_jax.experiments.studies import frontier, late_gradients, loss_table
 from bagua_jax.experiments.studies.trials import OutOfTime, Trials, climb
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).parents[2]
 FINDINGS = ROOT / "experiments" / "findings"
 
 
+@pytest.mark.release
 def test_a_trial_gives_the_same_losses_as_the_run_command(lab):
     small = {"task": "digits", "where": "simulate"}
     small["algorithms"] = [{"name": "diloco", "local_steps": 3}]
@@ -69,6 +72,7 @@ def published():
     return loss_table.measure(trials), trials
 
 
+@pytest.mark.release_except("diloco-100")
 @pytest.mark.parametrize(("label", "needed"), [("diloco", 100), ("sparse_loco", 128)])
 def test_the_page_does_not_rank_runs_with_too_few_rounds(published, label, needed):
     rows, trials = published
@@ -86,6 +90,7 @@ def test_the_page_does_not_rank_runs_with_too_few_rounds(published, label, neede
     assert ("DiLoCo with" in short) == (label != "diloco")
 
 
+@pytest.mark.release_except("bagua_jax.experiments.studies.frontier-side_by_side")
 @pytest.mark.parametrize(
     ("study", "name"), [(frontier, "side_by_side"), (late_gradients, "late_gradients")]
 )

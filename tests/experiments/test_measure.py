@@ -65,6 +65,7 @@ TARGET = np.random.default_rng(0).normal(size=(4, 8))
 TARGET -= TARGET.mean(0)
 
 
+@pytest.mark.release_except("<lambda>")
 @pytest.mark.parametrize("kind", [float, np.float32, lambda r: np.full(1, r)])
 def test_simulate_runs_the_function_as_it_is_now(kind):
     def make():
@@ -108,6 +109,7 @@ def test_each_worker_may_have_its_own_noise():
     np.testing.assert_allclose(x[:, 1].std(0), sigma, rtol=0.1)
 
 
+@pytest.mark.release_except("gradient_tracking-options4")
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -147,6 +149,7 @@ def sparse_mean(keys, mask="private"):
     return optax.GradientTransformation(lambda _: jnp.zeros([], jnp.int32), update)
 
 
+@pytest.mark.release_except("counter")
 @pytest.mark.parametrize("keys", KEYS.values(), ids=KEYS)
 def test_replicas_with_keys_from_a_counter_have_the_right_mean(keys):
     given = {"steps": 60, "start": 0 * TARGET, "target": TARGET, "replicas": 200}
@@ -156,6 +159,7 @@ def test_replicas_with_keys_from_a_counter_have_the_right_mean(keys):
     assert abs(value - right) < 4 * error < 0.2 * right
 
 
+@pytest.mark.release
 def test_mean_square_rate_reseeds_keys_from_a_counter():
     def make(_):
         return sparse_mean(KEYS["counter"])
@@ -193,7 +197,7 @@ def draws_numbers(row) -> bool:
     return bool(graphs.drawn) or any(map(forms.is_draw, [*eqns, *inside]))
 
 
-@pytest.mark.sampled(16)
+@pytest.mark.release_except("one_bit_adam-learning_rate=0.05-warmup_steps=20-b2=0.9")
 @pytest.mark.filterwarnings("ignore:.*guarantee")
 @pytest.mark.parametrize("row", ROWS, ids=ids(ROWS))
 def test_replicas_differ_for_every_algorithm_that_draws(row):
@@ -226,6 +230,7 @@ def test_each_replica_draws_its_own_random_graph():
     np.testing.assert_array_equal(x @ x, x)  # each is a matching
 
 
+@pytest.mark.release_except("<lambda>1")
 @pytest.mark.parametrize(
     "graph",
     [
@@ -298,6 +303,7 @@ def hashed_noise(keys):
     return optax.GradientTransformation(lambda _: jnp.zeros([], jnp.int32), update)
 
 
+@pytest.mark.release_except("key")
 @pytest.mark.parametrize("make", [jax.random.key, jax.random.PRNGKey])
 def test_a_generator_on_the_bits_of_a_key_is_reseeded_or_named(make):
     def run(keys):

@@ -16,6 +16,8 @@ from bagua_jax.experiments.runs._files import checkpoint
 from bagua_jax.experiments.runs._training import program
 from bagua_jax.experiments.tasks import Data, Task, _owners, from_model
 
+pytestmark = pytest.mark.quick
+
 eqx = pytest.importorskip("equinox")
 
 RNG = np.random.default_rng(0)
@@ -69,6 +71,7 @@ def steps_of(task, batches, *, on_devices=False, **fields):
     return jax.device_get(states)
 
 
+@pytest.mark.release_except("1-1-False")
 @pytest.mark.parametrize(
     ("n", "accumulate", "on_devices"), [(1, 1, False), (3, 2, False), (2, 2, True)]
 )
@@ -96,6 +99,7 @@ def test_a_skipped_step_leaves_the_model_state_as_it_was():
     assert after.task.model["mean"].dtype == np.float32
 
 
+@pytest.mark.release
 def test_a_run_evaluates_the_mean_state_sends_none_of_it_and_resumes(lab, tracked):
     assert tracked()[0] == 0
     _, arrays = checkpoint.newest(lab.folder() / "checkpoints")
@@ -115,6 +119,7 @@ def test_a_run_evaluates_the_mean_state_sends_none_of_it_and_resumes(lab, tracke
         assert first["eval/mean"] == pytest.approx(means.mean())
 
 
+@pytest.mark.release
 def test_runs_that_share_a_program_draw_the_keys_of_their_own_seed(lab, tracked):
     assert tracked(where="simulate", seed=1, output="alone")[0] == 0
     path = lab.config(task="tracker", batch_size=4, where="simulate")
@@ -128,6 +133,7 @@ def test_runs_that_share_a_program_draw_the_keys_of_their_own_seed(lab, tracked)
     assert abs(first["eval/x"] - second["eval/x"]) > 1e-3
 
 
+@pytest.mark.release
 def test_asynchronous_workers_keep_and_record_their_state(lab):
     (lab.root / "own.py").write_text(
         "import jax, jax.numpy as jnp, numpy as np\n"
@@ -194,6 +200,7 @@ MODELS = {
 }
 
 
+@pytest.mark.release_except("linen field")
 @pytest.mark.parametrize("name", MODELS)
 def test_a_model_has_dropout_and_statistics_only_in_training(name):
     task = from_model(MODELS[name](), X, Y)
@@ -213,6 +220,7 @@ def test_a_model_has_dropout_and_statistics_only_in_training(name):
     assert whole == pytest.approx(np.mean([*map(judge, halves)]), rel=1e-5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["linen", "nnx", "equinox"])
 def test_a_model_of_each_library_learns_on_devices(name, lab, monkeypatch):
     monkeypatch.setitem(tasks.TASKS, "model", lambda: from_model(MODELS[name](), X, Y))
@@ -389,6 +397,7 @@ def linen_task():
     return from_model(Linen(), X, Y)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("task", ["ema_task", "linen_task"])
 def test_equal_trainings_with_batch_statistics_have_equal_worker_means(lab, task):
     gossip = {"name": "decentralized", "topology": "complete", "combine": "after"}

@@ -99,6 +99,7 @@ def lstm():
     return from_model(Recurrent(), x, (x[:, -1, 0] > 0).astype(int))
 
 
+@pytest.mark.release
 def test_an_lstm_trains_alike_in_every_place(lab, gpus):
     config = RING | {"task": f"{__name__}:lstm", "steps": 3, "batch_size": 4}
     for output, where, count in (

@@ -15,6 +15,8 @@ from bagua_jax.experiments import cli, config, load, tasks
 from bagua_jax.experiments._commands import list_flags, tune
 from bagua_jax.experiments.config import ConfigError, catalog, sweep
 
+pytestmark = pytest.mark.quick
+
 ADAMW = {"name": "adamw", "learning_rate": 0.01, "weight_decay": 0.1}
 BASE = {"experiment": "e", "task": "quadratic", "optimizer": ADAMW}
 TINY = {"where": "simulate", "workers": 2, "steps": 4}
@@ -234,6 +236,7 @@ def test_a_grid_over_the_rate_reaches_every_algorithm(lab):
     assert "no effect on the own optimizer or rate of gradient_tracking, dec" in said
 
 
+@pytest.mark.release_except("section0-4")
 @pytest.mark.parametrize(
     ("section", "count"),
     [
@@ -295,6 +298,7 @@ def test_every_list_flag_of_every_command_adds_up():
     assert cli.parse("plan demo --network a --network b".split()).network == "a,b"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", [0, 1])
 def test_each_run_of_a_sweep_equals_the_single_run_with_the_same_fields(lab, seed):
     rng = random.Random(seed)
@@ -416,6 +420,7 @@ def test_shipped_configs_cause_no_warning():
         assert all(map(config.load, config.shipped()))
 
 
+@pytest.mark.release_except("cosine(0.1, end=0.01)")
 @pytest.mark.parametrize(
     "rate", ["cosine(0.1, end=0.01)", {"name": "cosine", "peak": 0.1, "end": 0.01}]
 )

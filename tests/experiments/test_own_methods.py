@@ -108,6 +108,7 @@ def models(lines):
     return [[x[f"eval/x{i}"] for i in range(4)] for x in lines]
 
 
+@pytest.mark.release_except("mimelite-2")
 @pytest.mark.parametrize("epochs", [2, None])
 @pytest.mark.parametrize("name", LINKS)
 def test_a_published_method_equals_numpy(lab, plain, name, epochs):
@@ -138,6 +139,7 @@ def test_a_published_method_equals_numpy(lab, plain, name, epochs):
         assert summary["epochs"] == pytest.approx(passes * share)
 
 
+@pytest.mark.release_except("no server")
 @pytest.mark.parametrize(
     "fields",
     [EPOCHS, COMMON, COMMON | {"participation": None, "where": "devices"}],
@@ -172,6 +174,7 @@ def test_client_holds_what_it_says(lab, plain, fields):
     assert sum("method/own_spread" in x for x in records) == 5
 
 
+@pytest.mark.release
 def test_runs_of_one_program_have_their_own_clients(lab, plain):
     probe = {"name": "own_methods:probe", "local_steps": 2}
     fields = COMMON | {"sharding": "shards(4)", "weighting": "size"}
@@ -211,6 +214,7 @@ def test_compare_plots_a_recorded_number(lab, plain):
     assert "first reaches" in lab.main("compare", str(lab.root / "runs"), *flags)[1]
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("plain", "devices")
 def test_a_step_gets_its_client_outside_of_the_runner():
     fednova = importlib.import_module("own_methods").fednova
@@ -225,6 +229,7 @@ def test_a_method_with_client_may_compute_with_local_steps(lab, plain):
     np.testing.assert_allclose(models(lines), due, atol=1e-5)
 
 
+@pytest.mark.release
 def test_statistics_that_never_reach_the_model_are_not_checked(lab, plain):
     noting = {"name": "own_federated:noting"}
     due, _ = in_numpy(plain, "fedavg", 2)
@@ -234,6 +239,7 @@ def test_statistics_that_never_reach_the_model_are_not_checked(lab, plain):
     np.testing.assert_allclose(models(fixed), models(fedavg), atol=1e-5)
 
 
+@pytest.mark.release_except("1.0-16-4-2")
 @pytest.mark.parametrize(
     ("participation", "steps", "eval_every", "warned"),
     [(1.0, 16, 4, 2), (2, 16, 4, 1), (1.0, 20, 10, 0), (None, 16, 4, 0)],
@@ -256,6 +262,7 @@ def test_a_mean_of_integers_is_weighted_without_client(lab, plain):
     )
 
 
+@pytest.mark.release_except("own_federated:spelled(way=own_noise)-the same noise")
 @pytest.mark.parametrize(
     ("algorithm", "words"),
     [
@@ -278,6 +285,7 @@ def test_check_refuses_what_would_be_wrong(lab, plain, algorithm, words):
     assert status == 2 and words in complaint and "client" in complaint
 
 
+@pytest.mark.release_except("*-fields2-.inner")
 @pytest.mark.parametrize(
     ("algorithm", "fields", "leaf"),
     [
@@ -297,6 +305,7 @@ def test_a_round_must_leave_the_servers_state_equal(
     assert not [*lab.root.rglob("summary.json")]
 
 
+@pytest.mark.release_except("None")
 @pytest.mark.parametrize("epochs", [1, None])
 def test_a_diverged_cohort_is_not_called_unequal(lab, epochs):
     diloco = {"name": "diloco", "local_steps": 1 if epochs else 4, "may_diverge": True}
@@ -342,6 +351,7 @@ def test_epochs_name_the_cost_of_second_gradients(lab, plain):
     assert lab.summary("fedsam")["epochs"] == pytest.approx(4)
 
 
+@pytest.mark.release
 def test_the_page_shows_the_table_of_its_method(lab, plain, monkeypatch):
     page = (Path(__file__).parents[2] / "docs/federated.md").read_text("utf-8")
     (lab.root / "fednova.py").write_text(
@@ -357,6 +367,7 @@ def test_the_page_shows_the_table_of_its_method(lab, plain, monkeypatch):
     assert status == 0 and " ".join(row.split()) in " ".join(out.split())
 
 
+@pytest.mark.release_except("x")
 @pytest.mark.parametrize("field", ["x", "before", "average", "c"])
 def test_check_lists_the_fields_that_travel(lab, plain, field):
     algorithms = [f"own_methods:reading(field={field})"]
@@ -385,6 +396,7 @@ def test_the_summary_and_the_report_have_the_fields_that_travel(lab, plain):
     assert "32 B = 16 (the model) + 16 (field before)" in page
 
 
+@pytest.mark.release
 def test_a_new_rate_converts_the_fields_of_a_dict_in_a_chain(lab, plain):
     name = importlib.import_module("own_methods").wrapped(
         "own_methods:reading", "chained"

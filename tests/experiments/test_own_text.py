@@ -9,6 +9,8 @@ from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import corpus
 
+pytestmark = pytest.mark.quick
+
 LINES = [f"Zeile {i}: viele Grüße aus Köln, wie jeden Tag.\n" for i in range(400)]
 
 

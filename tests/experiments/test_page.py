@@ -8,6 +8,8 @@ import pytest
 from bagua_jax import experiments
 from bagua_jax.experiments._reports import page
 
+pytestmark = pytest.mark.quick
+
 LONG = "late_by_two_steps_from_the_first_to_the_last"
 LATE = {"name": "delayed_gradients", "staleness": 2, "label": LONG}
 TWO = {
@@ -63,6 +65,7 @@ def test_a_single_seed_is_not_ranked_against_means_over_seeds():
     assert single.endswith("one seed: c.")
 
 
+@pytest.mark.release
 def test_runs_that_differ_in_their_seed_are_one_setting(lab):
     lab.run(**TWO)
     lab.run("--seed", "1", "--algorithms", "byte", **TWO)
@@ -91,6 +94,7 @@ def shown():
         yield page
 
 
+@pytest.mark.release
 def test_the_page_renders_when_all_runs_diverged(lab, shown):
     gone = {"name": "gradient_allreduce", "may_diverge": True}
     gone["optimizer"] = {"name": "sgd", "learning_rate": 1e30}
@@ -105,6 +109,7 @@ def test_the_page_renders_when_all_runs_diverged(lab, shown):
     assert faults == []
 
 
+@pytest.mark.release
 def test_the_page_renders_and_sorts_in_a_browser_without_requests(lab, shown):
     lab.run(**TWO | {"algorithms": [*TWO["algorithms"], LATE]})
     status, out, _ = lab.main("report", str(lab.root / "runs/small"))

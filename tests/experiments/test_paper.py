@@ -21,6 +21,8 @@ from bagua_jax.experiments._reports import (
 )
 from bagua_jax.experiments.runs.finished import Finished
 
+pytestmark = pytest.mark.quick
+
 ODD = "=a_b & [c]%#$x$|β"
 
 
@@ -146,6 +148,7 @@ def test_names_are_escaped_in_each_format():
     ]
 
 
+@pytest.mark.release
 def test_a_sweep_becomes_tables_and_a_panel(lab):
     top = lab.root / "runs"
     path = lab.config(where="simulate", output=str(top), algorithms=["bytegrad"])

@@ -142,6 +142,7 @@ def test_one_changed_line_names_a_file(tmp_path, monkeypatch):
     )
 
 
+@pytest.mark.release
 def test_the_tutorials_curves_and_bits_are_those_of_numpy(lab, monkeypatch):
     monkeypatch.chdir(lab.root)
     lines = "".join(blocks("bash")).replace("\\\n", "").splitlines()

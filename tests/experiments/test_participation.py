@@ -48,6 +48,7 @@ def problem():
     return [train[k].reshape(N, 64, -1).mean(1) for k in ("curvature", "target")]
 
 
+@pytest.mark.release_except("True")
 @pytest.mark.parametrize("on_device", [True, False])
 def test_fedavgm_equals_the_simulation_with_clocks(
     lab, problem, on_device, monkeypatch
@@ -110,7 +111,7 @@ ARGUMENTS = {
 }
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.release
 @pytest.mark.parametrize("name", [k for k, x in REGISTRY.items() if x.sampling])
 def test_a_sampled_run_trains_and_continues_inside_a_round(lab, name):
     own = {"name": name} | ARGUMENTS.get(name, {})
@@ -172,6 +173,7 @@ def test_the_field_is_a_flag_and_leaves_other_runs_their_identity(lab):
         assert status == 2 and "works only with `bagua-jax run`" in complaint
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("shares", [(1.0, 1.0), (None, 1.0), (1.0, None)])
 def test_full_participation_resumes_on_other_workers(lab, shares):
     for name, (first, then) in {"plain": (None, None), "server": shares}.items():

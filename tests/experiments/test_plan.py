@@ -13,6 +13,8 @@ import pytest
 from bagua_jax import network, planning
 from bagua_jax.planning import compiling
 
+pytestmark = pytest.mark.quick
+
 DUMP = Path(__file__).parents[1] / "planning" / "data" / "layers.schedule.txt.gz"
 HLO = """HloModule step, num_partitions=8
 ENTRY %main (x: f32[100]) -> f32[100] {
@@ -233,6 +235,7 @@ def test_plan_works_with_the_real_compiler(lab, monkeypatch):
         assert total == pytest.approx(2 * d)
 
 
+@pytest.mark.release
 @pytest.mark.plan
 @pytest.mark.parametrize(
     ("algorithm", "gpus", "least", "most"),

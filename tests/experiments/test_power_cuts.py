@@ -5,6 +5,7 @@ import shutil
 
 import jax.numpy as jnp
 import numpy as np
+import pytest
 from power_cuts import PowerCuts
 
 from bagua_jax import Workers, saving
@@ -38,6 +39,7 @@ def saved_step(folder):
     return step
 
 
+@pytest.mark.release
 def test_a_run_keeps_every_saved_step_and_ends_with_the_same_metrics(lab, monkeypatch):
     monkeypatch.setattr(report, "write", lambda *args: None)
     options = {"keep_checkpoints": 1, "steps": 8}

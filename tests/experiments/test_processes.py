@@ -70,6 +70,7 @@ def children(process: subprocess.Popen) -> list[int]:
     return [int(number) for number in path.read_text().split()]
 
 
+@pytest.mark.release
 def test_a_run_in_the_background_saves_in_mid_flight_with_the_same_losses(lab):
     delayed = {"name": "streaming_diloco", "local_steps": 4, "fragments": 2}
     changes = {"algorithms": [delayed | {"staleness": 3}], "workers": 2}
@@ -85,6 +86,7 @@ def test_a_run_in_the_background_saves_in_mid_flight_with_the_same_losses(lab):
         )
 
 
+@pytest.mark.release
 def test_six_algorithms_give_the_same_results_in_two_processes(lab):
     config = lab.config(output=str(lab.root / "two"), algorithms=ALGORITHMS)
     said, _ = (ours := launch("-n", "2", "--", "run", config)).communicate(timeout=1200)
@@ -117,6 +119,7 @@ def test_writing_the_report_is_not_treated_as_a_hang(lab, monkeypatch):
     assert "reporting" not in supervise._SHORT_PHASES
 
 
+@pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_a_killed_run_resumes_with_another_number_of_processes(lab):
     """The coordinator is killed, then all are interrupted; one process finishes."""
@@ -259,6 +262,7 @@ def test_a_process_without_its_coordinator_is_refused(monkeypatch):
         processes.find()
 
 
+@pytest.mark.release
 def test_launch_picks_another_port_if_its_port_is_taken(lab, monkeypatch):
     config = lab.config(output=str(lab.root), algorithms=["bytegrad"], steps=3)
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -312,6 +316,7 @@ def join_three(*others: tuple[str, str, Path]) -> list[str]:
     return [text.splitlines()[-1] for text in said]
 
 
+@pytest.mark.release
 def test_all_processes_report_a_mismatch_between_them(tmp_path):
     root = Path(__file__).parents[2]
     assert join_three(("20", "", root)) == ["joined"] * 3
@@ -356,6 +361,7 @@ sys.exit(cli.main([]))
 """
 
 
+@pytest.mark.release_except("RunError-1")
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 @pytest.mark.parametrize(("error", "status"), [("RunError", 1), ("KeyError", 3)])
 def test_a_failing_process_exits_even_if_its_log_is_on_a_full_disk(error, status):
@@ -580,6 +586,7 @@ def command(lab, output: str) -> list[str]:
     return [*program, lab.config(**changes)]
 
 
+@pytest.mark.release
 def test_processes_with_different_configs_do_not_start(lab):
     job = {
         "SLURM_JOB_ID": str(os.getpid() + 1),
@@ -603,6 +610,7 @@ def test_processes_with_different_configs_do_not_start(lab):
     assert not (lab.root / "slurm").exists()
 
 
+@pytest.mark.release
 def test_a_run_works_under_slurm(lab):
     """Set SLURM's variables as srun would; SLURM itself is not used."""
     job = {

@@ -16,6 +16,8 @@ from bagua_jax.experiments.runs._training.program import wire_facts
 from bagua_jax.experiments.runs._training.progress import progress
 from bagua_jax.experiments.runs.finished import Finished
 
+pytestmark = pytest.mark.quick
+
 
 def shown(width: int, *, terminal: bool) -> str:
     console = Console(file=io.StringIO(), force_terminal=terminal, width=width)

@@ -22,6 +22,8 @@ from bagua_jax.experiments.studies.reproduce import what_if as what_if_
 from bagua_jax.experiments.studies.reproduce.cells import Table
 from bagua_jax.network import GBIT, Link, Network
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).parents[2]
 NODES, PER_NODE = counts.NODES, counts.PER_NODE
 
@@ -74,6 +76,7 @@ def test_stored_byte_counts_for_h100_match_the_locally_compiled_ones(numbers):
         assert sent["bytes"] == pytest.approx(here["bytes"], rel=1e-12), label
 
 
+@pytest.mark.release_except("bert_large")
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_all_reduce_and_pair_gossip_send_the_bytes_of_their_formulas(numbers, workload):
     size = 4 * numbers["workloads"][workload]["parameters"]
@@ -89,6 +92,7 @@ def test_all_reduce_and_pair_gossip_send_the_bytes_of_their_formulas(numbers, wo
         assert share * size <= sent[label] <= share * size + 2 * shards
 
 
+@pytest.mark.release_except("bert_large")
 @pytest.mark.parametrize("workload", ["vgg16", "bert_large"])
 def test_bytegrad_bytes_equal_the_size_of_its_codes_and_ranges(numbers, workload):
     """ByteGrad's counted bytes equal those computed from the parameter shapes.
@@ -122,6 +126,7 @@ SHAPES = {k: jax.ShapeDtypeStruct(v, "float32") for k, v in TREE.items()}
 SIZE = 40 * 16 + 16  # elements
 
 
+@pytest.mark.release_except("allreduce, hierarchical-2624-2624")
 @pytest.mark.parametrize(
     ("program", "bytes_", "busiest"),
     [  # two nodes of four devices; one bucket, shards of 164, parts of 82
@@ -349,6 +354,7 @@ def test_the_reproduce_page_is_up_to_date():
     ) == page.to_markdown()
 
 
+@pytest.mark.release
 def test_the_what_if_page_is_up_to_date():
     assert (ROOT / "experiments" / "what_if.md").read_text(
         "utf-8"

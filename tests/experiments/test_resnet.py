@@ -53,6 +53,7 @@ def resnet(params, running, x, blocks, is_training):
     return x.mean((1, 2)) @ head["kernel"] + head["bias"], updated
 
 
+@pytest.mark.release_except("resnet20")
 @pytest.mark.parametrize(
     ("model", "blocks"),
     [("resnet20", (3, 3, 3)), ("resnet18, norm=group", (2, 2, 2, 2))],

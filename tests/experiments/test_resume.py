@@ -61,8 +61,8 @@ def require_equal(lab, label: str, output: str, reference: str) -> None:
     assert lab.state(label, output) == lab.state(label, reference)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("label", ALGORITHMS)
-@pytest.mark.sampled(2)
 def test_an_interrupted_run_equals_an_uninterrupted_one(lab, monkeypatch, label):
     changes = {"algorithms": [{"name": label} | ALGORITHMS[label]]}
     assert lab.run(output="whole", **changes)[0] == 0
@@ -126,6 +126,7 @@ def uncut(lab) -> tuple:
     return _UNCUT[0]
 
 
+@pytest.mark.release_except("*-write_json-1-False")
 @pytest.mark.parametrize(
     ("module", "name", "nth", "before"),
     [
@@ -163,6 +164,7 @@ def test_a_run_that_is_killed_repeatedly_gives_the_same_result(lab, monkeypatch)
     require_equal(lab, "gradient_allreduce", "cut", "whole")
 
 
+@pytest.mark.release
 def test_a_run_resumes_after_sigkill(tmp_path):
     """Kill real processes while they run three algorithms that have state."""
     labels = ["bytegrad", "low_precision_decentralized", "async_model_average"]
@@ -226,6 +228,7 @@ def journals(folder, name: str = "metrics.jsonl") -> list:
     return [folder / name, folder / "copies" / name]
 
 
+@pytest.mark.release_except("20")
 @pytest.mark.parametrize("cut", [1, 20, 10**9])
 def test_a_run_resumes_despite_a_truncated_last_line(lab, cut):
     """A run resumes from an older checkpoint if the newest one's record is lost.
@@ -263,6 +266,7 @@ def without(text: bytes) -> bytes:
     return b"".join(lines[:5] + lines[6:])
 
 
+@pytest.mark.release_except("None-timing.jsonl-False")
 @pytest.mark.parametrize("finished", [True, False])
 @pytest.mark.parametrize("name", ["metrics.jsonl", "timing.jsonl"])
 @pytest.mark.parametrize("harm", [flip, without, None])
@@ -286,6 +290,7 @@ def test_records_are_restored_from_their_copies(lab, harm, name, finished):
         assert [p.read_bytes() for p in journals(folder, name)] == before
 
 
+@pytest.mark.release_except("True")
 @pytest.mark.parametrize("finished", [True, False])
 def test_records_lost_from_both_copies_are_recomputed_or_reported(lab, finished):
     lab.run("--keep-checkpoints", "3")
@@ -369,6 +374,7 @@ def how(request) -> str:
     return request.param
 
 
+@pytest.mark.release_except("short")
 def test_a_damaged_checkpoint_falls_back_on_an_older_one(lab, how):
     lab.run()
     whole, state = lab.metrics(), lab.state()
@@ -423,6 +429,7 @@ def move_checkpoints(lab, source, target) -> None:
     shutil.copytree(source / "checkpoints", target / "checkpoints")
 
 
+@pytest.mark.release_except("{'workers': 2}-['workers is 2 there and 4 here']")
 @pytest.mark.parametrize(
     ("change", "words"),
     [
@@ -465,6 +472,7 @@ def test_a_config_of_another_run_is_refused(lab):
     assert lab.run("--overwrite")[0] == 0
 
 
+@pytest.mark.release_except("change1")
 @pytest.mark.parametrize("change", [("16", "8"), ("label", "lavel"), ("devices", "\0")])
 def test_an_altered_config_is_rewritten(lab, change):
     """An altered config.yaml is written again, and the run continues.
@@ -533,6 +541,7 @@ def test_only_the_newest_checkpoints_are_kept(lab):
     assert [p.name for p in (lab.folder() / "checkpoints").iterdir()] == ["12"]
 
 
+@pytest.mark.release
 def test_checkpoints_do_not_leak_memory(tmp_path):
     def saved(steps: range) -> int:
         for step in steps:

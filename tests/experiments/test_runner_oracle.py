@@ -132,16 +132,30 @@ def written(c, plain):
     }
 
 
+@pytest.mark.release_except(
+    "FedSGD0",
+    "FedAvg0",
+    "SCAFFOLD0",
+    "FedProx0",
+    "FedAdam0",
+    "own FedNova0",
+    "FedAvgM top-k0",
+    "FedSGD1",
+    "FedAvg4",
+    "FedSGD4",
+)
 @pytest.mark.parametrize("options", CONFIGS, ids=lambda c: c["algorithm"])
 def test_a_config_equals_the_plain_trainer(lab, plain, monkeypatch, options):
     compare(lab, plain, monkeypatch, options)
 
 
+@pytest.mark.release_except("FedAvgM top-k", "FedAdam", "SCAFFOLD")
 @pytest.mark.parametrize("name", OPTIONS["algorithm"][:-1])
 def test_the_federated_default_equals_the_plain_trainer(lab, plain, monkeypatch, name):
     compare(lab, plain, monkeypatch, DEFAULT | {"algorithm": name})
 
 
+@pytest.mark.release_except("FedAvg-2")
 @pytest.mark.parametrize(
     ("name", "sampling"),
     [

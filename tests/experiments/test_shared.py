@@ -34,6 +34,7 @@ def runs(lab, output: str) -> dict[str, bytes]:
     return own
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -62,6 +63,7 @@ def test_a_batched_run_matches_the_same_run_trained_alone(lab, algorithm):
             np.testing.assert_allclose(found, due, rtol=1e-5, atol=1e-9)
 
 
+@pytest.mark.release
 def test_interrupted_batched_runs_resume(lab, monkeypatch):
     assert sweep(lab, "whole")[0] == 0
     gather, calls = loop._gather, []
@@ -83,6 +85,7 @@ def test_interrupted_batched_runs_resume(lab, monkeypatch):
         assert "continues after step 4" in log.read_text()
 
 
+@pytest.mark.release
 def test_runs_that_cannot_be_batched_are_split_and_the_reason_is_shown(
     lab, monkeypatch
 ):

@@ -156,6 +156,7 @@ def test_only_the_runs_of_an_edited_algorithm_are_repeated(write, lab):
     assert run()[0].count("finished before") == 2
 
 
+@pytest.mark.release
 def test_a_sweep_repeats_outdated_runs_or_all(write, lab):
     path = lab.config(task="own_task:task", where="simulate")
 

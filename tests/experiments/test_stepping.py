@@ -14,6 +14,7 @@ LONG = {"where": "simulate", "steps": 60, "eval_every": 25, "checkpoint_every": 
 DIANA = {"name": "diana", "compressor": "randk(0.2, mask=private)"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("batch_size", [16, "full"])
 def test_data_on_the_device_give_the_steps_of_batches_from_the_host(
     lab, monkeypatch, batch_size
@@ -50,6 +51,7 @@ def test_ctrl_c_ends_a_call_and_the_run_continues_bit_for_bit(lab, monkeypatch):
     assert lab.state() == lab.state(output="whole")
 
 
+@pytest.mark.release_except("None-0-0-saved1")
 @pytest.mark.parametrize(
     ("every", "seconds", "factor", "saved"),
     [

@@ -54,6 +54,7 @@ def test_each_signal_saves_its_step_and_the_run_ends_bit_for_bit(lab, strike):
     assert lab.state() == lab.state(output="whole")
 
 
+@pytest.mark.release
 def test_a_slow_round_is_abandoned_and_all_before_it_are_saved(
     lab, strike, monkeypatch
 ):
@@ -85,6 +86,7 @@ def test_runs_of_a_sweep_keep_their_program_although_one_has_diverged(lab, strik
     assert sweep("cut") == (0, sweep("whole")[1])
 
 
+@pytest.mark.release_except("sweep --grid seed=0 --part 0/1")
 @pytest.mark.parametrize("words", ["run", "sweep --grid seed=0 --part 0/1"])
 def test_a_requeued_job_overwrites_once(lab, strike, monkeypatch, words):
     name, *flags = words.split()
@@ -219,6 +221,7 @@ def test_a_launcher_passes_the_signal_on_and_waits(lab, launch):
     assert f"stopped after step {step}" in said and "lost" not in said
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGKILL"])
 def test_an_elastic_run_with_a_callback_outlives_one_process(lab, name):
     said = command(lab, f"{ELASTIC} {RUN}", f"itself {name}")
@@ -233,6 +236,7 @@ def records(lab, worker: int, kind: str) -> list[int]:
     return [line[kind] for line in integrity.peek(path) if kind in line]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "status", "kept"), [("TERM", 143, 7), ("KILL", -9, 6)]
 )
@@ -246,6 +250,7 @@ def test_an_interrupted_island_takes_the_steps_of_its_config(lab, name, status, 
     assert max(int(move.name.split(".")[5]) for move in moves) == 12
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("exchange", "whom", "status"),
     [("pairs", "launcher", 143), ("rounds", "itself", 1)],

@@ -8,6 +8,8 @@ from bagua_jax.experiments import config
 from bagua_jax.experiments.config.messages import ConfigError, quote, shorten
 from bagua_jax.experiments.config.strict_yaml import MAX_BYTES, read_yaml
 
+pytestmark = pytest.mark.quick
+
 _NINE = ", ".join(["*{}"] * 10)
 _MULTIPLIED = "a: &a0 [x, x, x, x, x, x, x, x, x, x]\n" + "".join(
     f"b{i}: &a{i} [{_NINE.format(*[f'a{i - 1}'] * 10)}]\n" for i in range(1, 9)

@@ -9,6 +9,8 @@ import pytest
 from bagua_jax.experiments._commands import sbatch
 from bagua_jax.experiments._reports import sweep as tables
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def sweep(lab, monkeypatch):
@@ -56,6 +58,17 @@ def test_each_run_in_several_processes_gets_a_job_with_its_own_config(lab, sweep
     assert [text.count("-s3: to run") for text in listed] == [1] * 4
 
 
+@pytest.mark.release_except(
+    "--sbatch time=5-2-needs --launcher slurm",
+    "*-2-in one line",
+    "--launcher slurm --sbatch array=0-9-2--n sets",
+    "--launcher slurm --output 'a\\nb'-2-line break",
+    "--launcher slurm --partition gpu-2---sbatch partition=",
+    "*-where processes",
+    "*-2-two sweeps",
+    "--where processes-2---launcher slurm",
+    "--report-only --overwrite-2-changes no run",
+)
 @pytest.mark.parametrize(
     ("flags", "status", "words"),
     [

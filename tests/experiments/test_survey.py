@@ -10,6 +10,8 @@ from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments._catalog import survey
 from bagua_jax.experiments._catalog.examples import EXAMPLES
 
+pytestmark = pytest.mark.quick
+
 ROWS = {survey.label(row): row for row in survey.SURVEY}
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "algorithms.md"
@@ -61,6 +63,7 @@ def test_all_reduce_sends_the_bytes_of_its_formula(devices):
     assert numbers["bytes_per_worker"] == 8 * d * (n - 1) / n
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["local_sgd(local_steps=8)", "powersgd(rank=2)"])
 def test_recounted_traffic_matches_the_stored_count(devices, name):
     assert survey.measure(ROWS[name]) == survey.read()[name]

@@ -24,6 +24,7 @@ SMALL = {
 }
 
 
+@pytest.mark.release
 def test_a_sweep_runs_its_grid_and_prints_a_table(lab):
     rates = "optimizer.learning_rate=0.1,0.3,1e30"
     flags = ("--output", str(lab.root / "runs"), "--grid", "seed=0..1", rates)
@@ -102,6 +103,7 @@ def test_labels_may_contain_dots(lab):
     assert rates == [{field: 0.5}, {field: 1}, {}]
 
 
+@pytest.mark.release
 def test_a_sweep_finishes_even_if_all_swept_values_diverge(lab):
     flags = ("--output", str(lab.root / "runs"), "--grid")
     rates = "optimizer.learning_rate=1e29,1e30"
@@ -110,6 +112,7 @@ def test_a_sweep_finishes_even_if_all_swept_values_diverge(lab):
     assert (status, err) == (0, "") and "qadam *" in out and "diverged" in out
 
 
+@pytest.mark.release
 def test_a_sweep_can_be_submitted_as_a_job_array(lab, monkeypatch):
     seen = lab.root / "seen"
     program = lab.root / "sbatch"

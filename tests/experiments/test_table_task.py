@@ -11,6 +11,8 @@ from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import _supervised, _table
 from bagua_jax.experiments.tasks._table import read_samples
 
+pytestmark = pytest.mark.quick
+
 X = np.random.default_rng(0).normal(size=(60, 2)).round(2)
 Y = (X[:, 0] > 0).astype(int)
 X[:, 0] = (X[:, 0] + 2 * Y - 1).round(2)  # a margin between the classes
@@ -142,6 +144,7 @@ def test_the_cures_of_the_messages_work(file):
         assert np.isfinite(tasks.data_of(task, 0, 1).test["x"]).all()
 
 
+@pytest.mark.release_except("a")
 @pytest.mark.parametrize("label", ["kind", "a"])
 def test_a_table_is_learned(label, lab, file):
     task = f"table(path={file(CLEAN)}, label={label}, hidden=8)"

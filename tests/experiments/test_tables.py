@@ -13,6 +13,8 @@ from rich.text import Text
 from bagua_jax import experiments
 from bagua_jax.experiments._reports.terminal import Table
 
+pytestmark = pytest.mark.quick
+
 
 def printed(table: Table, width: int) -> list[str]:
     console = Console(file=io.StringIO(), width=width)

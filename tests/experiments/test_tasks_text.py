@@ -94,6 +94,7 @@ def test_loss_is_in_nats_and_starts_near_random_guessing(kjv):
     np.testing.assert_allclose(judged["bits_per_character"], bits, rtol=1e-6)
 
 
+@pytest.mark.release
 def test_the_scanned_decoder_is_causal_and_applies_its_layers_in_order():
     both = GPT(vocabulary=7, width=8, heads=2, layers=2)
     params = both.init(jax.random.key(0))

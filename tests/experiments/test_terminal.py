@@ -11,6 +11,8 @@ import pytest
 
 from bagua_jax.experiments._commands import terminal
 
+pytestmark = pytest.mark.quick
+
 PROGRAM = [sys.executable, "-m", "bagua_jax.experiments"]
 RUN = "run quadratic --steps 20 --workers 2 --algorithms bytegrad".split()
 
@@ -24,6 +26,7 @@ def environment(**changes: str | None) -> dict[str, str]:
 ASCII = environment(LC_ALL="C", PYTHONIOENCODING="ascii", PYTHONUTF8="0")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("argv", "status", "words"),
     [
@@ -81,6 +84,7 @@ def on_a_terminal(argv: list[str], cwd, **changes: str | None) -> tuple[int, str
     return process.wait(timeout=1200), said.decode()
 
 
+@pytest.mark.release
 def test_a_dumb_terminal_shows_lines_and_no_escape_sequences(tmp_path):
     status, said = on_a_terminal(RUN, tmp_path, TERM="dumb")
     assert status == 0, said
@@ -88,6 +92,7 @@ def test_a_dumb_terminal_shows_lines_and_no_escape_sequences(tmp_path):
     assert "bytegrad: step 20/20  loss" in said and "results.json" in said
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("home", [None, "/nonexistent"])
 def test_a_run_works_without_a_home_folder(tmp_path, home):
     env = environment(HOME=home, XDG_CACHE_HOME=None, XDG_CONFIG_HOME=None)
@@ -127,6 +132,7 @@ sys.exit(main())
 """
 
 
+@pytest.mark.release_except("30")
 @pytest.mark.parametrize("imported", [1, 3, 30, 100, 200, 400, 700, 1000])
 def test_ctrl_c_during_start_up_exits_cleanly(tmp_path, imported):
     done = subprocess.run(
@@ -141,6 +147,7 @@ def test_ctrl_c_during_start_up_exits_cleanly(tmp_path, imported):
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.release
 def test_ctrl_c_during_training_leaves_a_resumable_run(tmp_path):
     argv = [*PROGRAM, *RUN[:2], "--steps", "10000000", *RUN[4:]]
     process = subprocess.Popen(

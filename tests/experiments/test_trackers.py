@@ -11,6 +11,8 @@ from bagua_jax.experiments import config
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.runs import _delivery, trackers
 
+pytestmark = pytest.mark.quick
+
 TRACKER = """
 import contextlib
 
@@ -45,6 +47,7 @@ def test_a_tracker_gets_every_record_again_after_an_interruption(lab, monkeypatc
     assert [record["step"] for record in seen[1]] == [*range(13)]
 
 
+@pytest.mark.release_except("tensorboard-words1")
 @pytest.mark.parametrize(
     ("name", "words"),
     [
@@ -112,6 +115,7 @@ def tracked(request, lab, monkeypatch):
     return server, functools.partial(lab.run, where="simulate", track=request.param)
 
 
+@pytest.mark.release_except("in a thread-[1]")
 @pytest.mark.filterwarnings("always:track")
 @pytest.mark.parametrize("failures", [[1], [0, 1], [0, 0, 1]], ids=str)
 def test_records_follow_a_failed_request(lab, tracked, failures):
@@ -122,6 +126,7 @@ def test_records_follow_a_failed_request(lab, tracked, failures):
     assert server.records == lab.lines() and server.endings == [None]
 
 
+@pytest.mark.release_except("in a thread")
 @pytest.mark.filterwarnings("always:track")
 def test_the_same_command_sends_the_records_of_a_finished_run_once(lab, tracked):
     server, run = tracked
@@ -132,6 +137,7 @@ def test_the_same_command_sends_the_records_of_a_finished_run_once(lab, tracked)
     assert run()[0] == run()[0] == 0 and server.records == lab.lines()
 
 
+@pytest.mark.release_except("directly")
 def test_a_tracker_learns_that_its_run_has_failed(tracked):
     server, run = tracked
     assert run(optimizer={"learning_rate": 1e30})[0] == 1

@@ -12,6 +12,8 @@ from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, cata
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs.finished import Finished
 
+pytestmark = pytest.mark.quick
+
 
 def run_of(name="bytegrad", **fields):
     algorithms = (AlgorithmConfig(name),)

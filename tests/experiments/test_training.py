@@ -16,6 +16,8 @@ from bagua_jax.experiments.config import ConfigError, catalog, optimizers
 from bagua_jax.experiments.runs._training import member, program, train
 from bagua_jax.experiments.tasks.data import Shards, shard
 
+pytestmark = pytest.mark.quick
+
 N, STEPS, BATCH = 3, 5, 8
 TASK, DATA = tasks.with_data("quadratic", 0, N)
 
@@ -69,6 +71,7 @@ def _cosine(t: int) -> float:
     return 0.1 + 0.4 * (1 + math.cos(math.pi * (t - 2) / (STEPS - 2))) / 2
 
 
+@pytest.mark.release_except("clipped")
 @pytest.mark.parametrize(
     ("rate", "rates", "changes"),
     [
@@ -142,6 +145,7 @@ def test_the_weight_decay_mask_excludes_vectors():
     np.testing.assert_allclose(updates["kernel"], -0.1 * 0.5)
 
 
+@pytest.mark.release_except("blocks")
 @pytest.mark.parametrize("layers", [None, "blocks"])
 def test_muon_and_weight_decay_treat_the_tasks_stacked_layers_separately(layers):
     """Each stacked layer is trained separately; embeddings and gains use Adam."""
@@ -180,6 +184,7 @@ def test_a_task_whose_layers_key_matches_no_leaf_is_refused():
         TASK._replace(layers="blocks").stacks()
 
 
+@pytest.mark.release_except("2")
 @pytest.mark.parametrize("accumulate", [1, 2, 4])
 def test_loss_and_gradient_are_means_over_the_samples_of_all_workers(accumulate):
     """Losses and gradients are means over all samples, if the task counts them.
@@ -274,6 +279,7 @@ def test_invalid_training_settings_are_refused(changes, words):
         assert word in str(caught.value)
 
 
+@pytest.mark.release
 def test_nodes_average_exactly_and_the_algorithm_runs_between_nodes(lab):
     small = {"steps": 4, "eval_every": 4, "optimizer": {"name": "sgd"}}
     gossip = {"name": "decentralized", "combine": "after"}

@@ -28,6 +28,7 @@ def experiment(algorithm: str, **fields) -> config.ExperimentConfig:
 SENT = "[{name: compressed_mean, compressor: sign(l1), label: sent}]"
 
 
+@pytest.mark.release
 def test_the_search_is_within_5_percent_of_an_exhaustive_search():
     own = experiment(SENT)
     task = Task("leaves", lambda key: [jnp.zeros(90_000)] * 4, None, None, None)
@@ -91,6 +92,7 @@ def test_a_delay_is_hidden_only_by_the_background():
     assert not found.config.background
 
 
+@pytest.mark.release_except("fields0-float32-simulate")
 @pytest.mark.parametrize("where", ["simulate", "devices", "processes"])
 @pytest.mark.parametrize(
     ("fields", "dtype"),
@@ -117,6 +119,7 @@ def test_no_candidate_has_settings_that_devices_refuse(where, fields, dtype):
     assert len(tried) > 1 and not (beside and (fields or dtype != "float32"))
 
 
+@pytest.mark.release_except("fields2-flags2-background: true")
 @pytest.mark.parametrize(
     ("fields", "flags", "has"),
     [
@@ -234,6 +237,7 @@ def test_the_chosen_number_of_workers_matches_theory():
     assert found.seconds.keys() == set(sizes)
 
 
+@pytest.mark.release
 def test_tune_chooses_local_sgd_on_a_wan_and_writes_the_tuned_config(lab):
     algorithms = ["gradient_allreduce", "local_sgd"]
     output = str(lab.root / "runs")
@@ -252,6 +256,7 @@ def test_tune_chooses_local_sgd_on_a_wan_and_writes_the_tuned_config(lab):
     assert "local_sgd" in (lab.root / "runs" / "colors.json").read_text()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("gigabytes", [18, 6])
 @pytest.mark.filterwarnings("ignore:.*`bagua-jax what-if`")  # about scaled messages
 def test_tune_chooses_only_what_fits(lab, gigabytes):

@@ -9,6 +9,8 @@ from matplotlib.figure import Figure
 from bagua_jax.experiments import load, tasks
 from bagua_jax.experiments._reports import report
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def drawn(monkeypatch):
@@ -21,6 +23,7 @@ def drawn(monkeypatch):
     return panels
 
 
+@pytest.mark.release
 def test_with_a_server_every_default_counts_its_links(lab, drawn):
     small = {"name": "diloco", "label": "small", "outer_optimizer": "sgd(1.0)"}
     small |= {"plan": "all_gather", "compressor": "cast(bfloat16)"}

@@ -20,6 +20,7 @@ def narrow(tree):
     )
 
 
+@pytest.mark.release_except("None")
 @pytest.mark.parametrize(
     "loss", [None, optax.softmax_cross_entropy_with_integer_labels]
 )

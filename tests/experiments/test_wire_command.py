@@ -12,6 +12,8 @@ from bagua_jax import planning
 from bagua_jax.experiments import cli
 from bagua_jax.experiments._commands.wire import WireCommand
 
+pytestmark = pytest.mark.quick
+
 SENT = 2 * 128 * 3 / 4  # bytes per worker to all-reduce 32 float32 over 4 workers
 WARM = {"name": "qadam", "learning_rate": 0.01, "warmup_steps": 3}
 EVERY = {"name": "async_model_average", "local_steps": 4, "staleness": 1}

@@ -13,6 +13,8 @@ from bagua_jax import primitives
 from bagua_jax._internal.jaxprs.weighting import with_weights
 from bagua_jax._internal.workarounds import fusion
 
+pytestmark = pytest.mark.quick
+
 EPOCHS = {
     "task": "own_federated:task",
     "workers": 5,
@@ -39,8 +41,8 @@ def results(lab, output, algorithm, fields):
     return found | {"sent": summary["wire"]["bytes_per_worker"]}
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("plain")
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("name", "wrappers", "options"),
     [
@@ -66,7 +68,7 @@ def test_a_wrapper_changes_no_result_of_a_run(lab, name, wrappers, options):
         assert found == pytest.approx(alone, abs=1e-5), wrapper
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.release_except("hierarchical_averaging-periods={2: 2, 4: None}")
 @pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
 def test_a_wrapper_changes_no_operation_of_an_algorithm(row):
     def program(tx):

@@ -10,6 +10,8 @@ import yaml
 from bagua_jax.experiments import cli, config
 from bagua_jax.experiments.config import catalog, optimizers, sweep
 
+pytestmark = pytest.mark.quick
+
 
 def outer_rates(steps, schedule, **algorithm):
     """Return the rates of the outer optimizer that a config builds, by round."""
@@ -80,6 +82,7 @@ def test_a_flag_of_the_optimizer_before_an_algorithm_with_a_rate_is_not_idle(lab
     assert status == 0 and "no effect" not in err
 
 
+@pytest.mark.release_except("higher-0")
 @pytest.mark.filterwarnings("default:sharding. defines the problem")
 @pytest.mark.parametrize(("better", "status"), [("lower", 1), ("higher", 0)])
 def test_tune_keeps_the_problem_and_obeys_the_direction(lab, better, status):

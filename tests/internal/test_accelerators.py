@@ -16,6 +16,8 @@ from bagua_jax.experiments.runs._processes import supervise
 from bagua_jax.experiments.runs._training import devices as run_devices
 from bagua_jax.processes import devices
 
+pytestmark = pytest.mark.quick
+
 VISIBLE, IDS = "CUDA_VISIBLE_DEVICES", "JAX_LOCAL_DEVICE_IDS"
 FRACTION = "XLA_PYTHON_CLIENT_MEM_FRACTION"
 

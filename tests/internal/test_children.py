@@ -9,7 +9,7 @@ import pytest
 
 from bagua_jax._internal.system import children
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,7 @@ def assert_factors(found):
         np.testing.assert_allclose(factor, expected, atol=1e-4)
 
 
+@pytest.mark.release_except("2")
 @pytest.mark.parametrize("maps", [0, 1, 2])
 def test_batches_equal_numpy_and_are_decomposed_one_by_one(maps):
     function = qr
@@ -35,6 +36,7 @@ def test_batches_equal_numpy_and_are_decomposed_one_by_one(maps):
     assert ranks_of_lapack_operands(function, X) == {2}
 
 
+@pytest.mark.release_except("AxisType.Auto")
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 def test_sharded_batches_equal_numpy(kind):
     mesh = jax.make_mesh((4,), ("i",), (kind,))
@@ -57,6 +59,7 @@ def codec(axis_name):
     return algorithms.compressed_mean(compressors.powersgd(4), axis_name=axis_name)
 
 
+@pytest.mark.release_except("powersgd")
 @pytest.mark.parametrize(
     "make", [algorithms.powersgd, algorithms.dion, algorithms.orth_dion, codec]
 )

@@ -9,6 +9,8 @@ from power_cuts import PowerCuts
 
 from bagua_jax._internal.system import durable
 
+pytestmark = pytest.mark.quick
+
 
 def losses(tmp_path, write):
     """Write three generations, drop the older ones, and return the fates that hurt."""

@@ -13,7 +13,7 @@ from bagua_jax import Workers
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms
 
-pytestmark = pytest.mark.usefixtures("each_jax")
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("each_jax")]
 X, Y = np.float32([0.5, 1.0, 2.0, 3.0]), np.float32([1.0, -2.0, 3.0, 0.5])
 
 
@@ -98,6 +98,7 @@ def test_each_form_is_known_and_is_a_view(name):
         assert [*map(id, forms.called(eqn))] == [*map(id, forms.called(eqn))]
 
 
+@pytest.mark.release_except("today-platforms")
 @pytest.mark.parametrize("name", [name for name in PROGRAMS if name != "shard_map"])
 def test_a_rebuilt_program_gives_the_same_numbers(name):
     def equation(eqn, inputs):

@@ -10,6 +10,8 @@ import pytest
 
 from bagua_jax import saving
 
+pytestmark = pytest.mark.quick
+
 
 def _total(old, like):
     del like
@@ -51,6 +53,7 @@ def weights(value: float) -> Weights:
 LIKE = {"chain": (optax.EmptyState(), State(jnp.array(0), weights(0.0), jnp.ones(2)))}
 
 
+@pytest.mark.release_except("<lambda>")
 @pytest.mark.parametrize("through", [saving.to_arrays, lambda x: x])
 def test_upgrade_loads_states_with_each_older_set_of_fields(through):
     two = State(jnp.array(5), weights(3.0))

@@ -93,6 +93,7 @@ jax.distributed.shutdown()  # waits for the other; an exit closes the connection
 """
 
 
+@pytest.mark.release
 def test_processes_agree_although_only_the_first_one_has_stored_programs(tmp_path):
     # A process can abort at shutdown, so its assertions decide, and not its status.
     said = run_two(["-c", CACHED], tmp_path, devices=1, statuses=None)

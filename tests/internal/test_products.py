@@ -10,6 +10,7 @@ import pytest
 from bagua_jax._internal.workarounds.products import matmul, transposed_matmul
 
 
+@pytest.mark.release_except("alone-16")
 @pytest.mark.parametrize("columns", [1, 2, 16, 200])
 @pytest.mark.parametrize("how", ["alone", "stacked", "simulated"])
 def test_transposed_matmul_matches_numpy_and_puts_a_narrow_operand_first(how, columns):

@@ -7,7 +7,7 @@ import pytest
 
 from bagua_jax._internal.selecting import select
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 W = np.ones(3, np.float32)
 STATE = {"average": W, "name": "run", "step": np.int32(1), "w": W}

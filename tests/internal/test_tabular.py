@@ -10,7 +10,7 @@ from bagua_jax import network, topologies
 from bagua_jax._internal.text import tabular
 from bagua_jax.network import Network
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 CLEAN = """Latency (ms),Zürich,München,São Paulo
 Zürich,,4.5,98.25

@@ -72,6 +72,7 @@ PLACES = {
 }
 
 
+@pytest.mark.release_except("foreign-devices")
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize(
     "loss", [recurrent, branching, pallas, foreign, synchronized, inner_axis]

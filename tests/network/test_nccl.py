@@ -9,7 +9,7 @@ from bagua_jax import network
 from bagua_jax.network import Link, Network
 from benchmarks.network import published
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 COLLECTIVES = ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "broadcast")
 

@@ -15,6 +15,8 @@ from bagua_jax import network, topologies
 from bagua_jax.network import GBIT, Cost, Link, Network, ShiftedExponential
 from bagua_jax.wire import Collective, WireCount, count
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).parents[2]
 FREE = Link(0.0, math.inf)
 few = settings(max_examples=25, deadline=None)

@@ -10,7 +10,7 @@ import yaml
 from bagua_jax import network
 from bagua_jax.network import GBIT, Network
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 LINK = "{latency_seconds: 5e-3, gbit_per_second: 1}"
 MATRIX = (

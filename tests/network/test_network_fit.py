@@ -8,7 +8,7 @@ import pytest
 from bagua_jax import network
 from bagua_jax.network import GBIT, Link, Network, Timing
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 SIZES = [4**k * 1024 for k in range(8)]
 BETWEEN = Link(latency=2e-4, bandwidth=0.955 * GBIT)

@@ -10,7 +10,7 @@ import pytest
 
 from bagua_jax import network
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 RATE, LATENCY = 25e9, 10e-6  # of a node's port, and of a whole collective
 SIZES = [2**k for k in range(10, 31, 4)]

@@ -17,6 +17,8 @@ from nbclient import NotebookClient
 from bagua_jax.experiments import studies
 from bagua_jax.experiments.cli import main
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "bagua_jax" / "experiments" / "studies" / "notebooks"
 ALL = (*studies.ORDER, *studies.FINDINGS)
@@ -63,8 +65,8 @@ def test_the_command_lists_and_writes_notebooks(tmp_path, monkeypatch, capsys):
     assert argv[1:] == ["-m", "jupyterlab", "template.ipynb"]
 
 
+@pytest.mark.release_except("error_feedback")
 @pytest.mark.parametrize("name", ALL)
-@pytest.mark.sampled(4)
 def test_the_claims_of_each_study_hold(name: str):
     rows = studies.run(name)["rows"]
     assert len(rows) >= 4
@@ -197,6 +199,7 @@ def test_a_page_explains_every_helper_that_a_notebook_uses():
                 assert f"`studies.{node.attr}" in page
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("flat", [0.5, 0.1])
 def test_the_template_holds_in_two_dimensions(flat, tmp_path, monkeypatch):
     text = (FOLDER / "_template.py").read_text("utf-8")
@@ -216,7 +219,7 @@ def test_the_template_holds_in_two_dimensions(flat, tmp_path, monkeypatch):
     assert "image/png" in figure["data"]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.release
 @pytest.mark.parametrize(
     "edit",
     [

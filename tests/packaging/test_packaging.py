@@ -26,6 +26,8 @@ from packaging.utils import canonicalize_name
 import bagua_jax
 from bagua_jax._internal.system import extras
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).parents[2]
 FILES = ("pyproject.toml", "README.md", "LICENSE")
 SHIPPED = (".py", ".yaml", ".json", ".html", ".mplstyle", ".typed")
@@ -233,6 +235,7 @@ for module in pkgutil.walk_packages(bagua_jax.__path__, "bagua_jax."):
 """
 
 
+@pytest.mark.release
 def test_the_core_alone_runs_the_first_example(wheel: Path, tmp_path: Path):
     """Only jax, optax, numpy and their dependencies are installed.
 
@@ -259,6 +262,7 @@ def test_the_core_alone_runs_the_first_example(wheel: Path, tmp_path: Path):
     assert refused.count("\n") == 1
 
 
+@pytest.mark.release
 def test_the_experiments_extra_provides_the_command_line(wheel: Path, tmp_path: Path):
     own = project()
     only = own["dependencies"] + own["optional-dependencies"]["experiments"]
@@ -356,6 +360,7 @@ def test_sdist_builds_the_same_wheel(sdist: Path, wheel: Path, tmp_path: Path):
 # --- the editable install ---
 
 
+@pytest.mark.release
 def test_editable_install_works_from_the_root_and_elsewhere(
     source: Path, tmp_path: Path
 ):

@@ -94,8 +94,8 @@ def traced_lines(option, question, params):
     return jax.jit(step, donate_argnums=0, out_shardings=shardings).trace(*args)
 
 
+@pytest.mark.release
 @pytest.mark.plan
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("model", "layers", "label"),
     [

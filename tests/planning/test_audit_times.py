@@ -16,6 +16,8 @@ from bagua_jax.planning import _audit, _kernels, _pricing, _steps, compiling
 from bagua_jax.planning._pricing import priced
 from bagua_jax.planning._steps import Message, Step
 
+pytestmark = pytest.mark.quick
+
 AXES = ("node", "local")
 MESH = AbstractMesh((2, 4), AXES, (AxisType.Auto,) * 2)
 CLUSTER = planning.Cluster.parse("2x4:h100")
@@ -73,6 +75,7 @@ def test_on_a_slow_link_the_report_advises_the_change_up_to_a_speed(
     assert compiled_gain(times.pays_below) == pytest.approx(1.05, abs=0.005)
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_a_step_that_gains_nothing_is_not_advised(compiler):
     plain = steps()[0]
@@ -81,6 +84,7 @@ def test_a_step_that_gains_nothing_is_not_advised(compiler):
     assert str(report).splitlines()[-1].startswith("Keep the plain step.")
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_a_schedule_is_timed_on_another_link_as_xla_times_it(compiler):
     def chain(x):  # each kind of collective, over both axes and over the nodes alone
@@ -106,6 +110,7 @@ def test_a_schedule_is_timed_on_another_link_as_xla_times_it(compiler):
     assert fast.at(2) == pytest.approx(slow.seconds, rel=0.02)
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_unknown_loops_and_branches_are_assumed_aloud(compiler):
     def step(x, due, trips):
@@ -120,6 +125,7 @@ def test_unknown_loops_and_branches_are_assumed_aloud(compiler):
     assert text.endswith("predicted to be 1.00 times as fast.")
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_the_printed_flags_give_the_schedule_that_was_timed(compiler):
     lowered = steps()[1].lower(lowering_platforms=("cuda",))
@@ -134,6 +140,7 @@ def test_the_printed_flags_give_the_schedule_that_was_timed(compiler):
     assert planning.Schedule(again["schedule"]) == compiled.schedule
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_a_product_that_xla_misprices_gets_the_time_of_its_flops(compiler):
     x = shaped(8 * 16384, 1024, spec=P(AXES)).update(dtype="bfloat16")
@@ -148,6 +155,7 @@ def test_a_product_that_xla_misprices_gets_the_time_of_its_flops(compiler):
     assert "--xla_gpu_enable_triton_gemm=false" in times.xla_flags["new"]
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_convolutions_are_priced_by_their_flops_and_get_no_advice(compiler):
     def loss_fn(kernel, x):
@@ -167,6 +175,7 @@ def test_convolutions_are_priced_by_their_flops_and_get_no_advice(compiler):
     assert last.startswith("No advice") and "convolutions" in last
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_a_collective_of_the_schedule_is_never_skipped(compiler, monkeypatch):
     lowered = steps()[0].lower(lowering_platforms=("cuda",))
@@ -239,6 +248,7 @@ def test_xlas_placeholder_for_an_asynchronous_copy_takes_no_time(latency, end):
     assert found == pytest.approx(end, abs=1)
 
 
+@pytest.mark.release_except("options4-nodes of 2x4")
 @pytest.mark.parametrize(
     ("options", "message"),
     [

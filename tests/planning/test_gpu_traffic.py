@@ -16,6 +16,8 @@ from bagua_jax.planning import Computation, Instruction, Schedule, compiling
 from bagua_jax.planning._kernels import Kernel, kernels, traffic
 from bagua_jax.planning._pricing import priced
 
+pytestmark = pytest.mark.quick
+
 # --- counting, in a program whose bytes are known ---
 
 PROGRAM = """HloModule step
@@ -142,6 +144,7 @@ def cuda(tmp_path_factory):
         yield
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_sorts_softmax_and_scatters_cost_their_bytes(cuda):
     def step(a, b, c, places):
@@ -194,6 +197,7 @@ BOUNDS = [  # row, model, workers; least and most bytes per parameter; most kern
 ]
 
 
+@pytest.mark.release_except("bytegrad-1b-8-35-38-150")
 @pytest.mark.plan
 @pytest.mark.filterwarnings("ignore::UserWarning")  # about convergence
 @pytest.mark.parametrize(("row", "model", "workers", "least", "most", "count"), BOUNDS)
@@ -206,6 +210,7 @@ def test_memory_traffic_on_h100s_stays_within_its_bounds(
     assert found["kernels"] <= count, where
 
 
+@pytest.mark.release
 @pytest.mark.plan
 @pytest.mark.parametrize("row", ["diloco", "low_precision_decentralized"])
 def test_the_search_for_loaded_weights_costs_later_steps_no_traffic(
@@ -228,6 +233,7 @@ SIZES = [  # row, model, workers; most kernels, and temporary bytes per paramete
 ]
 
 
+@pytest.mark.release
 @pytest.mark.plan
 @pytest.mark.filterwarnings("ignore:.*(than the exact mean|the axis spans)")
 @pytest.mark.parametrize(("row", "model", "workers", "count", "memory"), SIZES)
@@ -248,6 +254,7 @@ OWN_PARTS = [  # row, model, workers; most state, temporary memory and traffic
 ]
 
 
+@pytest.mark.release
 @pytest.mark.plan
 @pytest.mark.filterwarnings("ignore:.*the axis spans")
 @pytest.mark.parametrize("case", OWN_PARTS, ids=lambda case: case[0])

@@ -48,6 +48,7 @@ def test_all_buckets_but_the_last_overlap_with_compute(predict):
     assert tie["mb_inside"] == pytest.approx(end["mb_inside"], abs=0.05)
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_exchanges_of_scanned_layers_overlap_with_compute(predict):
     """All exchanges overlap, except for the first layer and the unscanned leaves."""
@@ -58,6 +59,7 @@ def test_exchanges_of_scanned_layers_overlap_with_compute(predict):
     assert inside["mb_between"] == pytest.approx(after["mb_between"], abs=0.05)
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_hierarchical_exchanges_tied_to_layers_beat_all_reduce(predict):
     gbits = [10.0, 25.0, 100.0]

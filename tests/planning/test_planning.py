@@ -21,6 +21,8 @@ from bagua_jax.planning import Cluster, Constants, compiling
 from bagua_jax.planning._steps import FLAGS
 from bagua_jax.training.sharding import state_specs
 
+pytestmark = pytest.mark.quick
+
 DATA = Path(__file__).parent / "data"
 WORKERS = P("workers")
 
@@ -449,6 +451,7 @@ print(wire.count(compiled))
 """
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_memory_and_traffic_match_jaxs_own_compilation(cuda, monkeypatch, tmp_path):
     """Compare with JAX's own compilation for the same topology, in another process.
@@ -467,6 +470,7 @@ def test_memory_and_traffic_match_jaxs_own_compilation(cuda, monkeypatch, tmp_pa
     assert wire.count(ours).bytes_per_worker == 2 * 4 * 256 * 256 * 7 / 8
 
 
+@pytest.mark.release_except("h100")
 @pytest.mark.plan
 @pytest.mark.parametrize("chip", planning.GPUS)
 def test_every_gpu_compiles(cuda, monkeypatch, tmp_path, chip):
@@ -478,6 +482,7 @@ def test_every_gpu_compiles(cuda, monkeypatch, tmp_path, chip):
         assert planning.timeline(found).end > 0
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_cached_kernels_are_reused_for_a_different_network_speed(
     cuda, monkeypatch, tmp_path
@@ -495,6 +500,7 @@ def test_cached_kernels_are_reused_for_a_different_network_speed(
     assert both < first + anew
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_a_slower_network_gives_a_longer_predicted_time(cuda, monkeypatch, tmp_path):
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))
@@ -511,6 +517,7 @@ def test_a_slower_network_gives_a_longer_predicted_time(cuda, monkeypatch, tmp_p
     assert 5 < ends[0] / ends[1] < 10
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_a_tpu_slice_compiles(monkeypatch, tmp_path):
     pytest.importorskip("libtpu", reason="bagua-jax[plan-tpu] is not installed")
@@ -538,6 +545,7 @@ _OPERATIONS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.plan
 @pytest.mark.parametrize(
     "cluster, constants, operation, microseconds",

@@ -65,7 +65,7 @@ MODELS = [  # workers, sizes of leaves, bytes of a bucket
 ]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.release_except("3")
 @pytest.mark.parametrize("seed", range(2 * len(MODELS)))
 def test_jit_simulation_and_devices_equal_numpy(seed):
     rng = np.random.default_rng(seed)

@@ -100,7 +100,7 @@ def in_pieces():
 # --- results ---
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.release_except("3")
 @pytest.mark.parametrize("n", [3, 1, 2, 8])
 def test_each_bucket_of_a_batch_has_its_own_range(n):
     grads = gradients(n)
@@ -112,6 +112,7 @@ def test_each_bucket_of_a_batch_has_its_own_range(n):
             assert_close(mean[0, t].ravel(), expected, ties=0.002)
 
 
+@pytest.mark.release_except("pieces")
 @pytest.mark.parametrize(("n", "ratio"), [(3, 0.1), (5, 0.25)], ids=["whole", "pieces"])
 def test_topk_with_feedback_equals_numpy(n, ratio, in_pieces):
     grads = gradients(n, shape=LONG if n == 5 else SHAPE)
@@ -129,6 +130,7 @@ def test_topk_with_feedback_equals_numpy(n, ratio, in_pieces):
             assert_close(mean[0, t].ravel(), sent.mean(0))
 
 
+@pytest.mark.release_except("shift_one")
 @pytest.mark.parametrize("name", ["shift_one", "one_peer_exponential"])
 def test_a_rotating_topology_mixes_by_its_matrices(name):
     grads, graph = gradients(4, steps=3), getattr(topologies, name)(4)
@@ -183,7 +185,7 @@ CASES = {  # workers, algorithm, options
 }
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.release_except("owners", "hierarchy")
 @pytest.mark.parametrize("case", CASES)
 def test_gpus_get_the_results_and_states_of_cpus(case, in_pieces):
     shape, name, options = CASES[case]
@@ -243,6 +245,7 @@ OWN_PARTS = {  # options, and the updates of one shard in NumPy
 }
 
 
+@pytest.mark.release_except("low_precision_decentralized")
 @pytest.mark.filterwarnings("ignore:invalid value:RuntimeWarning")
 @pytest.mark.parametrize("name", OWN_PARTS)
 def test_own_parts_in_a_hierarchy_equal_numpy(name):
@@ -262,6 +265,7 @@ def test_own_parts_in_a_hierarchy_equal_numpy(name):
                 assert_close(update[::2, t, shard], expected, ties=0.002)
 
 
+@pytest.mark.release_except("512")
 @pytest.mark.parametrize("n", [3, 127, 512])
 def test_sums_of_entries_are_precise_at_each_place_in_any_order(n):
     rng, size = np.random.default_rng(n), 5000
@@ -300,6 +304,7 @@ def test_a_server_sends_the_dense_mean_of_every_bucket():
     assert links[:2] == (600 * 16, 4000 * 16)
 
 
+@pytest.mark.release_except("quantized_gossip-options2")
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -318,6 +323,7 @@ def test_a_rotating_topology_branches_once(name, options):
     assert len(re.findall(r"branch_computations={[^,}]+,[^,}]+,[^,}]+}", hlo)) == 1
 
 
+@pytest.mark.release_except("demo-options1")
 @pytest.mark.parametrize(
     ("name", "options"),
     [(MEAN, {"compressor": C.topk(0.01)}), ("demo", {"learning_rate": 0.1})],
@@ -333,6 +339,7 @@ def test_gathers_do_not_grow_with_the_workers(name, options):
 # --- sending more than the exact mean ---
 
 
+@pytest.mark.release_except("bfloat16-50")
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize(("dtype", "most"), [("float32", 100), ("bfloat16", 50)])
 def test_the_warning_states_the_counted_bytes_of_both_plans(dtype, most):
@@ -349,6 +356,7 @@ def test_the_warning_states_the_counted_bytes_of_both_plans(dtype, most):
     )
 
 
+@pytest.mark.release_except("demo-options2-smaller topk")
 @pytest.mark.parametrize(
     ("name", "options", "cure"),
     [
@@ -366,6 +374,7 @@ def test_other_exchanges_warn_too(name, options, cure):
 # --- more than 2^31 elements ---
 
 
+@pytest.mark.release_except("scatter_reduce")
 @pytest.mark.parametrize("plan", ["scatter_reduce", "ring"])
 def test_no_offset_is_beyond_int32(plan):
     step = lowered(MEAN, 3, [(50_003, 50_003)], compressor=C.sign(), plan=plan)

@@ -27,6 +27,8 @@ from bagua_jax.primitives import Errors
 from bagua_jax.topologies import MixingStep, Send, Topology
 from bagua_jax.training.workers import make_mesh
 
+pytestmark = pytest.mark.quick
+
 PLACES = {"simulate": bagua_jax.Workers.simulate, "devices": bagua_jax.Workers.devices}
 MINMAX, IDENTITY = compressors.minmax_uint8(), compressors.identity()
 STOCHASTIC, SIGN = compressors.qsgd(3), compressors.sign("l1")
@@ -186,6 +188,7 @@ def outputs(place, n):
     return everywhere(PLACES[place](n), program, {row: vectors(n, row) for row in rows})
 
 
+@pytest.mark.release_except("c_lp_s identity-3-simulate")
 @both_places
 @pytest.mark.parametrize("n", COUNTS)
 @pytest.mark.parametrize("row", ROWS)
@@ -204,6 +207,7 @@ def test_each_primitive_matches_its_numpy_reference(place, n, row):
         )
 
 
+@pytest.mark.release_except("2-devices")
 @both_places
 @pytest.mark.parametrize("n", COUNTS)
 def test_c_lp_s_equals_numpy(place, n):
@@ -287,6 +291,7 @@ def test_d_fp_s_uses_the_mixing_matrix_of_each_step_of_a_time_varying_topology(p
         np.testing.assert_allclose(run(x, jnp.int32(step)), expected, atol=1e-6)
 
 
+@pytest.mark.release_except("devices")
 @both_places
 def test_primitives_accept_replicated_inputs(place):
     """Every primitive accepts a replicated input, such as a constant gradient."""
@@ -357,9 +362,9 @@ def test_scatter_rows_transposes_and_gather_rows_replicates(place, n):
     assert all_rows.dtype == x.dtype and nothing.shape == (n, 0)
 
 
+@pytest.mark.release_except("5-devices")
 @both_places
 @pytest.mark.parametrize("shape", [5, (4, 2)])
-@pytest.mark.sampled(4)
 def test_a_long_ring_runs_as_a_loop_with_the_same_results(place, shape, monkeypatch):
     workers = PLACES[place](shape)
     x, key = random(workers.num_workers, 37), jax.random.key(0)
@@ -385,6 +390,7 @@ def test_a_long_ring_runs_as_a_loop_with_the_same_results(place, shape, monkeypa
         assert len(counts[0].collectives) - len(counts[1].collectives) == hops - 1
 
 
+@pytest.mark.release
 def test_the_compression_error_of_ring_mean_grows_with_the_number_of_workers():
     """Compare the error of ring_mean with that of c_lp_s, for n equal vectors.
 
@@ -418,6 +424,7 @@ def test_the_compression_error_of_ring_mean_grows_with_the_number_of_workers():
 # --- 16-bit dtypes at the limits of their range --------------------------------------
 
 
+@pytest.mark.release_except("40000.0")
 @pytest.mark.parametrize("top", [40000.0, 65504.0])
 def test_float16_stays_finite_where_the_result_is_representable(top):
     """The mean fits in float16, although a decoded value may exceed its maximum."""
@@ -466,6 +473,7 @@ def centralized(axis_name):
     return program
 
 
+@pytest.mark.release_except("4")
 @pytest.mark.parametrize("shape", [4, (2, 4)])
 def test_results_of_centralized_primitives_have_replicated_types(shape):
     """With check_vma=True, out_specs=P() is accepted only for replicated results."""
@@ -485,6 +493,7 @@ def test_results_of_centralized_primitives_have_replicated_types(shape):
         np.testing.assert_allclose(y, x.mean(0), atol=0.05, err_msg=name)
 
 
+@pytest.mark.release_except("shape2")
 @pytest.mark.parametrize("shape", SHAPES)
 def test_means_are_typed_replicated_and_residuals_and_gossip_per_worker(shape):
     workers = bagua_jax.Workers.devices(shape)
@@ -565,6 +574,7 @@ def hierarchical(place, shape):
     return xs, everywhere(workers, program, xs)
 
 
+@pytest.mark.release_except("d_fp_s-shape3-devices")
 @both_places
 @pytest.mark.parametrize("shape", PAIRS)
 @pytest.mark.parametrize("row", HIERARCHICAL)
@@ -609,10 +619,10 @@ def test_hierarchical_gossip_mixes_the_node_means_by_the_mixing_matrix(place):
 # --- padding -------------------------------------------------------------------------
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "place, shape", [("simulate", 8), ("devices", (2, 4)), ("simulate", (8, 1))]
 )
-@pytest.mark.sampled(3)
 def test_padding_does_not_affect_the_quantization_range(place, shape):
     """Padding must not widen the quantization range.
 
@@ -650,9 +660,9 @@ def test_padding_does_not_affect_the_quantization_range(place, shape):
             assert error <= 1.1 * levels / 255, (name, size)
 
 
+@pytest.mark.release_except("9-simulate")
 @both_places
 @pytest.mark.parametrize("size", [3, 9, 13])
-@pytest.mark.sampled(3)
 def test_zeros_that_fill_a_shard_are_reset_before_the_next_hop(place, size):
     """The sign of 0 is +1, so padding must be reset to zero before the next hop."""
     workers, x = PLACES[place](8), random(8, size)
@@ -668,6 +678,7 @@ def test_zeros_that_fill_a_shard_are_reset_before_the_next_hop(place, size):
     np.testing.assert_allclose(got[1], expected[1], atol=1e-5)
 
 
+@pytest.mark.release_except("9-simulate")
 @both_places
 @pytest.mark.parametrize("size", [3, 9, 13, 5003])
 def test_zeros_that_fill_a_shard_do_not_affect_its_scale(place, size):
@@ -775,6 +786,7 @@ def feedback(place, shape, sides, compressor):
     return np.moveaxis(x, 1, 0), np.moveaxis(means, 1, 0), errors
 
 
+@pytest.mark.release_except("4-simulate")
 @both_places
 @pytest.mark.parametrize("shape", [4, (2, 2)])
 def test_feedback_at_both_ends_telescopes(place, shape):
@@ -789,6 +801,7 @@ def test_feedback_at_both_ends_telescopes(place, shape):
     assert 1e-4 < np.abs(errors.owner).max() < 0.05
 
 
+@pytest.mark.release_except("4-simulate")
 @both_places
 @pytest.mark.parametrize("shape", [4, (2, 2)])
 def test_residual_feedback_at_the_sender_telescopes(place, shape):
@@ -800,6 +813,7 @@ def test_residual_feedback_at_the_sender_telescopes(place, shape):
     assert errors.owner is None and np.abs(errors.worker).max() > 1
 
 
+@pytest.mark.release_except("4-simulate")
 @both_places
 @pytest.mark.parametrize("shape", [4, (2, 2)])
 def test_residual_feedback_at_the_shard_owner_telescopes(place, shape):
@@ -819,6 +833,7 @@ def test_residual_feedback_at_the_shard_owner_telescopes(place, shape):
     assert errors.worker is None and np.abs(errors.owner).max() > 1e-4
 
 
+@pytest.mark.release_except("shape1-simulate")
 @both_places
 @pytest.mark.parametrize("shape", [4, (2, 2)])
 def test_residuals_are_zero_outside_each_workers_own_shard(place, shape):
@@ -839,6 +854,7 @@ def test_residuals_are_zero_outside_each_workers_own_shard(place, shape):
             assert errors.owner[k, own].any()
 
 
+@pytest.mark.release_except("4-linear_mean-simulate")
 @both_places
 @pytest.mark.parametrize("primitive", ["gather_mean", "linear_mean", "ring_mean"])
 @pytest.mark.parametrize("shape", [4, (2, 2)])
@@ -952,6 +968,7 @@ def test_each_primitive_compiles_to_one_collective_per_phase(row):
     assert sent(4, primitive) == expected
 
 
+@pytest.mark.release_except("c_lp_s")
 @pytest.mark.parametrize("row", ["c_fp_s", "c_lp_s", "d_fp_s", "d_lp_s"])
 def test_each_hierarchical_primitive_compiles_to_one_collective_per_phase(row):
     primitive, expected = TRAFFIC[row]
@@ -961,6 +978,7 @@ def test_each_hierarchical_primitive_compiles_to_one_collective_per_phase(row):
     assert sent((4, 2), primitive) == sorted([*expected, scatter, gather])
 
 
+@pytest.mark.release
 def test_c_lp_s_uses_one_all_to_all_and_one_all_gather_with_any_compressor():
     """In a program with all compressors, each exchange sends one message per phase."""
     built = [factory() for name, factory in REGISTRY.items() if name != "cast"]
@@ -980,6 +998,7 @@ def test_c_lp_s_uses_one_all_to_all_and_one_all_gather_with_any_compressor():
     assert kinds == ["all-gather"] * len(built) + ["all-to-all"] * len(built)
 
 
+@pytest.mark.release_except("nodes2-False")
 @pytest.mark.parametrize(
     "nodes, warns",
     [
@@ -1066,6 +1085,7 @@ def all_primitives(place, shape):
     return workers.spmd(program, in_specs=workers.spec)
 
 
+@pytest.mark.release_except("nan-4-simulate")
 @both_places
 @pytest.mark.parametrize("shape", [4, (2, 2)])
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
@@ -1354,6 +1374,7 @@ def test_worker_local_marks_numpy_arrays_as_varying():
     np.testing.assert_array_equal(out, batch)
 
 
+@pytest.mark.release_except("shape1-devices")
 @both_places
 @pytest.mark.parametrize("shape", [8, (2, 4)])
 def test_worker_keys_differ_and_are_reproducible(place, shape):
@@ -1377,6 +1398,7 @@ def keyed():
     return IDENTITY._replace(compress=compress)
 
 
+@pytest.mark.release_except("devices")
 @both_places
 def test_compressor_prng_keys_differ_between_workers_shards_and_phases(place):
     n, size = 4, 8
@@ -1423,6 +1445,7 @@ def one_way(n):
     )
 
 
+@pytest.mark.release_except("ring-devices")
 @both_places
 @pytest.mark.parametrize("graph", ["ring", "static_exponential", "path"])
 def test_receivers_decode_the_same_bits_as_the_sender(place, graph):
@@ -1499,6 +1522,7 @@ def test_d_fp_s_matches_a_mixing_matrix_with_unequal_weights(place):
     np.testing.assert_allclose(got, topology.mixing_matrix() @ np.float64(x), atol=1e-6)
 
 
+@pytest.mark.release_except("minmax_uint8-simulate")
 @both_places
 @pytest.mark.parametrize("name", ["minmax_uint8", "cast(bfloat16)"])
 def test_mean_and_own_returns_the_mean_and_the_workers_own_decoded_vector(place, name):
@@ -1530,6 +1554,7 @@ def test_mean_and_own_uses_a_sum_for_linear_compressors():
     np.testing.assert_allclose(mean, exact_mean(np.asarray(own)), atol=1e-6)
 
 
+@pytest.mark.release_except("float16-3")
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
 def test_a_simulated_mean_equals_pmean_up_to_rounding(n, dtype):

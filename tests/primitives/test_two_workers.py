@@ -5,6 +5,7 @@ import sys
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 from jax.sharding import PartitionSpec as P
 from two_processes import run_two
 
@@ -31,6 +32,7 @@ KINDS = {
 }
 
 
+@pytest.mark.release
 def test_two_processes_exchange_the_same_bits_and_bytes_by_all_reduces():
     run_two([__file__], devices=1)
 

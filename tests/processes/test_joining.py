@@ -23,6 +23,8 @@ from bagua_jax.processes import (
 )
 from bagua_jax.processes.launchers import Place, Process
 
+pytestmark = pytest.mark.quick
+
 HERE = socket.gethostname()
 
 
@@ -520,6 +522,7 @@ print(place.index, workers.num_workers, len(workers.own), len(processes.hosts())
 """
 
 
+@pytest.mark.release
 def test_two_processes_join_by_pytorch_variables_despite_a_proxy():
     port = str(free_port())
     env = os.environ | {

@@ -11,6 +11,8 @@ from bagua_jax._internal import replication
 from bagua_jax.algorithms import choco_sgd, ef21
 from bagua_jax.testing import algorithms as checks
 
+pytestmark = pytest.mark.quick
+
 N = 4
 
 
@@ -201,6 +203,7 @@ def only(*names):
     return [c.__name__ for c in testing.CHECKS if c.__name__ not in names]
 
 
+@pytest.mark.release_except("one_worker_trains")
 @pytest.mark.parametrize(
     ("name", "factory", "facts"), FAULTS, ids=[name for name, *_ in FAULTS]
 )
@@ -234,6 +237,7 @@ def test_state_kept_in_python_is_detected(devices):
         )
 
 
+@pytest.mark.release
 def test_a_sparse_compressor_is_not_blamed_for_a_nan_or_for_slowness(devices):
     options = {"compressor": compressors.topk(0.01), "consensus_step_size": 0.2}
     skip = only("non_finite_values_are_seen", "mean_model_reaches_the_optimum")
@@ -248,6 +252,7 @@ def test_the_error_of_a_compressor_may_move_a_leaf_without_gradients(devices):
     testing.check_algorithm(ef21, "gradient", options, workers=[2], skip=skip)
 
 
+@pytest.mark.release_except("block_topk")
 @pytest.mark.parametrize("name", compressors.REGISTRY)
 def test_every_compressor_allows_strict_promotion(name):
     codec = compressors.REGISTRY[name](*["float16"] * (name == "cast"))
@@ -294,6 +299,7 @@ def decoded(change):
     return but(TOP, decompress=lambda p, like: change(TOP.decompress(p, like)))
 
 
+@pytest.mark.release_except("errors_are_as_stated-faulty3")
 @pytest.mark.parametrize(
     ("name", "faulty"),
     [
@@ -323,11 +329,11 @@ def test_a_compressor_with_its_own_random_generator_is_detected():
         testing.check_compressor(but(TOP, compress=compress))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "compressor",
     [compressors.minmax_uint8(), compressors.qsgd(7), TOP, compressors.round_robin()],
 )
-@pytest.mark.sampled(2)
 def test_shipped_compressors_pass(compressor):
     testing.check_compressor(compressor)
 
@@ -343,6 +349,7 @@ def sends(**changes):
     return RING._replace(steps=(step._replace(sends=(first, *step.sends[1:])),))
 
 
+@pytest.mark.release_except("pairs_are_permutations-faulty2")
 @pytest.mark.parametrize(
     ("name", "faulty"),
     [
@@ -361,6 +368,7 @@ def test_check_topology_names_the_check_that_a_faulty_topology_fails(
         testing.check_topology(faulty)
 
 
+@pytest.mark.release_except("complete")
 @pytest.mark.parametrize("name", ["ring", "one_peer_exponential", "star", "complete"])
 def test_shipped_topologies_pass(name, devices):
     testing.check_topology(topologies.REGISTRY[name](8))

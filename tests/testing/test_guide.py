@@ -97,6 +97,7 @@ def python(copy: Path, *arguments: str) -> str:
     return ran.stdout
 
 
+@pytest.mark.release
 def test_a_new_algorithm_is_listed_and_runs_before_its_bytes_are_counted(copy):
     listed = python(copy, "bagua_jax.experiments", "list", "algorithms")
     assert re.search(r"strided +\? .*Send every stride-th entry", listed)
@@ -114,6 +115,7 @@ def test_a_new_algorithm_is_listed_and_runs_before_its_bytes_are_counted(copy):
     assert re.search(r"strided +\d", counted)
 
 
+@pytest.mark.release
 def test_generated_pages_include_the_new_algorithm(copy):
     python(copy, "bagua_jax.experiments._catalog.survey")
     page = (copy / "docs" / "algorithms.md").read_text()

@@ -63,6 +63,7 @@ def bagua_jax(command: str) -> int:
     return cli.main(shlex.split(command.removeprefix("bagua-jax ")))
 
 
+@pytest.mark.release
 def test_the_commands_of_the_guide_run_its_custom_algorithm(folder, capsys):
     for command in COMMANDS:
         assert bagua_jax(command) == 0, command
@@ -72,6 +73,7 @@ def test_the_commands_of_the_guide_run_its_custom_algorithm(folder, capsys):
     assert "ef21_bc" in json.dumps(results)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", re.findall(r"def test_(\w+)", TEST))
 def test_the_algorithms_of_the_guide_pass_their_checks(folder, devices, name):
     sys.path.append(str(folder))
@@ -97,6 +99,7 @@ def least_squares(folder, n):
     return flags, rate, gradients, lambda x: np.mean((a @ (x - best)) ** 2) / 2
 
 
+@pytest.mark.release_except("devices-3")
 @pytest.mark.parametrize(("where", "n"), [("simulate", 16), ("devices", 3)])
 def test_ef21_bc_has_the_curve_and_the_bits_of_numpy(folder, devices, where, n):
     flags, rate, gradients, gap = least_squares(folder, n)
@@ -139,6 +142,7 @@ def test_sarah_has_the_curve_and_the_epochs_of_numpy(folder):
     assert run.summary["epochs"] == pytest.approx(evaluated / 24)
 
 
+@pytest.mark.release
 def test_motef_from_a_config_equals_its_paper(folder):
     """Run Algorithm 1 of Islamov et al., from H = X and M = V = G = 0."""
     n, steps, eta, gamma, lam = 5, 30, 0.05, 0.3, 0.4
@@ -170,6 +174,7 @@ def test_motef_from_a_config_equals_its_paper(folder):
     np.testing.assert_allclose(state[".params"], x, rtol=0, atol=1e-10)
 
 
+@pytest.mark.release
 def test_custom_compressors_and_topologies_can_be_given_by_import_path(folder):
     algorithms = (
         "[{name: ef21, compressor: own_parts:coarse(0.3)},"
@@ -178,6 +183,7 @@ def test_custom_compressors_and_topologies_can_be_given_by_import_path(folder):
     assert bagua_jax(f"run quadratic --steps 5 --algorithms '{algorithms}'") == 0
 
 
+@pytest.mark.release
 def test_a_custom_optimizer_can_be_given_by_import_path(folder):
     def metrics(label, **optimizer):
         flags = [f"--optimizer.{k.replace('_', '-')} {v}" for k, v in optimizer.items()]
@@ -266,6 +272,7 @@ def test_an_invalid_algorithm_import_path_is_refused_with_an_explanation(
     assert re.search(message, " ".join(capsys.readouterr().err.split()))
 
 
+@pytest.mark.release
 def test_the_test_file_of_the_guide_passes_under_pytest(folder):
     """Run the page's test file in a new process, with only the first two checks."""
     quick = TEST.replace("topk(0.5)})", "topk(0.5)}, workers=[2])")

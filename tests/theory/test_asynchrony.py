@@ -7,6 +7,8 @@ import pytest
 
 from bagua_jax.theory import asynchrony, moments
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("n", [1, 3])
 def test_four_moment_recursion_matches_the_full_second_moment(n):

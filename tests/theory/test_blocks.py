@@ -10,6 +10,8 @@ from bagua_jax._internal.jaxprs import forms
 from bagua_jax.theory._proofs import clock
 from bagua_jax.theory._proofs.blocks import Blocks
 
+pytestmark = pytest.mark.quick
+
 N = 20
 SHAPE = N, 6, 6
 RNG = np.random.default_rng(0)
@@ -74,6 +76,7 @@ def on_blocks(function):
     return clock._Run(None, None).body(body, [clock._Value(x)])[0].array
 
 
+@pytest.mark.release_except("padded rows")
 @pytest.mark.parametrize("name", KEPT_APART)
 def test_every_element_has_its_value_and_its_coordinate(name):
     with jax.enable_x64():

@@ -10,6 +10,8 @@ from bagua_jax.theory import compression, mixing, modes, moments, rates
 from bagua_jax.theory.compression import Message
 from bagua_jax.theory.moments import ModeMoments
 
+pytestmark = pytest.mark.quick
+
 N, H, GAMMA = 8, 1.3, 0.2
 A = H * GAMMA
 RING = mixing.spectrum(topologies.ring(N)).eigenvalues

@@ -10,6 +10,8 @@ import pytest
 
 from bagua_jax.theory import datasets
 
+pytestmark = pytest.mark.quick
+
 COLUMNS = (
     "age,fnlwgt,education-num,capital-gain,capital-loss,hours-per-week,"
     "workclass_Private,sex_Female,salary_<=50K,salary_>50K"

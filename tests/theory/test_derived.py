@@ -185,6 +185,7 @@ EXACT = {  # the code, its recursion, and the bytes that a worker sends
 }
 
 
+@pytest.mark.release_except("push_sum")
 @pytest.mark.parametrize("name", EXACT)
 def test_a_prediction_of_own_code_equals_its_recursion(name):
     make, recursion, sent = EXACT[name]
@@ -205,6 +206,7 @@ def test_a_prediction_of_own_code_equals_its_recursion(name):
     assert found.bytes_to_target[0] == approx(steps * sent)
 
 
+@pytest.mark.release_except("elastic")
 @pytest.mark.parametrize("name", EXACT)
 def test_a_trajectory_of_own_code_equals_its_recursion(name):
     make, recursion, _ = EXACT[name]
@@ -214,6 +216,7 @@ def test_a_trajectory_of_own_code_equals_its_recursion(name):
     np.testing.assert_allclose(found, recursion.errors(0.1, 40), 1e-6, 1e-12)
 
 
+@pytest.mark.release
 def test_random_steps_are_estimated_with_an_error():
     recursion = Recursion(lambda rate, _: [(w, -rate * w) for w in PAIRS])
     errors = recursion.errors(0.1, 300)
@@ -227,6 +230,7 @@ def test_random_steps_are_estimated_with_an_error():
     assert (abs(path.total - errors[:31, 0]) <= 4 * path.standard_error + 1e-9).all()
 
 
+@pytest.mark.release
 def test_rounding_errors_do_not_reach_the_conserved_difference_of_replicas():
     """They would outgrow a fast decay, and give the rate 1."""
     make, h = averaged(optax.add_noise(0.1, 0.0, key=0)), SMALL.curvature.mean(0)
@@ -241,6 +245,7 @@ STREAMING = {"local_steps": 4, "fragments": 1, "staleness": 1}
 PRIVATE = compressors.randk(0.5, mask="private")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "options", "equal", "unequal"),
     [
@@ -323,6 +328,7 @@ NOT_LINEAR = {
 }
 
 
+@pytest.mark.release_except("adam")
 @pytest.mark.parametrize("name", NOT_LINEAR)
 def test_what_is_not_linear_is_refused(name):
     with pytest.raises(ValueError, match=r"is not linear\. In step \d+.*simulate"):
@@ -330,6 +336,7 @@ def test_what_is_not_linear_is_refused(name):
     assert not jax.config.jax_enable_x64
 
 
+@pytest.mark.release
 def test_a_schedule_has_a_trajectory_but_no_limit():
     make = averaged(optax.scale_by_schedule(lambda t: 1 / (1 + t)))
     exact = SMALL._replace(sigma=0.0)
@@ -346,6 +353,7 @@ def test_a_problem_past_the_limit_is_refused():
         theory.predict(averaged(), problem, **GIVEN)
 
 
+@pytest.mark.release
 def test_64_workers_in_10_dimensions_have_a_prediction():
     problem = theory.quadratic(64, np.linspace(0.1, 1, 10), zeta=1.0, sigma=1.0)
     graph = topologies.static_exponential(64)
@@ -394,6 +402,7 @@ def test_a_wrong_call_names_the_cure(algorithm, given, message):
         theory.predict(algorithm, SMALL, learning_rate=0.1, **given)
 
 
+@pytest.mark.release
 def test_a_slow_prediction_says_so_before_it_samples(monkeypatch, capsys):
     def stop(*args):
         raise KeyboardInterrupt

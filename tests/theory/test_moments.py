@@ -15,6 +15,8 @@ from bagua_jax.theory import mixing, modes, moments
 from bagua_jax.theory.compression import Message
 from bagua_jax.theory.moments import ModeMoments
 
+pytestmark = pytest.mark.quick
+
 
 def choco(w, q, gamma_c, a):
     """Return CHOCO's step for all workers: a fixed matrix, random matrices, and q.
@@ -59,6 +61,7 @@ def test_a_shared_mask_averages_the_cases_that_all_or_no_workers_send():
     np.testing.assert_allclose(found, expected, atol=1e-12)
 
 
+@pytest.mark.release_except("0.1")
 @pytest.mark.parametrize("a", [0.0, 0.1])
 def test_the_rate_from_eigenmodes_matches_the_full_operator(a):
     n, q, gamma_c = 8, 0.3, 0.5
@@ -114,6 +117,7 @@ def test_iteration_agrees_with_the_explicit_operator(monkeypatch):
     np.testing.assert_allclose(lifted.steady(np.eye(10)), steady, rtol=1e-9)
 
 
+@pytest.mark.release
 def test_64_workers_with_two_states_take_seconds():
     """The operator would have 16384 x 16384 elements; it is never built."""
     n, q, gamma_c, a = 64, 0.3, 0.3, 0.1

@@ -14,6 +14,8 @@ from bagua_jax.algorithms import REGISTRY
 from bagua_jax.compressors import Compressor
 from bagua_jax.theory import _closed_forms
 
+pytestmark = pytest.mark.quick
+
 PROBLEM = theory.quadratic(8, [1.0, 0.5], zeta=1.0, sigma=0.3)
 PRIVATE = compressors.randk(0.5, mask="private")
 
@@ -45,6 +47,7 @@ def has_closed_form(name, options, problem=PROBLEM, momentum=0.0) -> bool:
 COVERED_ROWS = [row for row in ROWS if has_closed_form(row.algorithm, row.options)]
 
 
+@pytest.mark.release_except("decentralized-combine=after")
 @pytest.mark.parametrize("row", COVERED_ROWS, ids=ids(COVERED_ROWS))
 def test_predicted_bytes_per_step_match_the_expected_traffic(row):
     """Predicted bytes equal ``row.sends``, which other tests check after compiling."""
@@ -331,6 +334,7 @@ def test_misspelled_or_invalid_arguments_raise_descriptive_errors(name, given, m
         theory.predict(name, PROBLEM, **{"learning_rate": 0.1} | given)
 
 
+@pytest.mark.release_except("before-0.0-3")
 @pytest.mark.parametrize("n", [3, 8, 12])
 @pytest.mark.parametrize(("combine", "beta"), [("before", 0.0), ("after", 0.5)])
 def test_a_rotating_graph_follows_the_moments_of_the_whole_network(n, combine, beta):
@@ -363,6 +367,7 @@ def test_a_late_target_is_found(curvature):
     assert found == pytest.approx(right, rel=1e-6)
 
 
+@pytest.mark.release_except("compressed_mean-options3")
 @pytest.mark.parametrize(
     ("name", "options"),
     [

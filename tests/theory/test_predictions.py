@@ -9,9 +9,12 @@ from bagua_jax.experiments.studies.measure import Estimate, average
 from bagua_jax.experiments.studies.predictions import ROWS, Rule, Statement, check, rows
 from bagua_jax.experiments.studies.predictions.__main__ import main, report
 
+pytestmark = pytest.mark.quick
+
 QUICK = [name for name, row in ROWS.items() if row.quick]
 
 
+@pytest.mark.release_except("marina path")
 @pytest.mark.parametrize("name", QUICK)
 def test_measurement_agrees_with_prediction(name):
     verdict = check(ROWS[name])
@@ -24,6 +27,7 @@ def test_measurement_agrees_with_prediction(name):
     )
 
 
+@pytest.mark.release_except("compressed_mean: path")
 @pytest.mark.parametrize(
     "name",
     [

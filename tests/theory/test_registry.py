@@ -80,6 +80,7 @@ def test_every_algorithm_is_in_one_of_the_three_lists():
     assert sorted(listed) == sorted(REGISTRY)
 
 
+@pytest.mark.release_except("ef21_sgdm")
 @pytest.mark.parametrize("name", WITH_CLOSED_FORM)
 def test_a_closed_form_agrees_with_the_code(name, known_to_be_linear):
     options = WITH_CLOSED_FORM[name]
@@ -93,6 +94,7 @@ def test_a_closed_form_agrees_with_the_code(name, known_to_be_linear):
         assert abs(a - b) <= 4 * error + rounding * b + 1e-9, field
 
 
+@pytest.mark.release_except("scaffold")
 @pytest.mark.parametrize("name", WITHOUT_CLOSED_FORM)
 def test_a_prediction_from_the_code_agrees_with_a_simulation(name, known_to_be_linear):
     options = WITHOUT_CLOSED_FORM[name]
@@ -112,6 +114,7 @@ def test_a_prediction_from_the_code_agrees_with_a_simulation(name, known_to_be_l
     assert (abs(path.total - value) <= 4 * error + 1e-5 * value).all()
 
 
+@pytest.mark.release_except("moniqua")
 @pytest.mark.parametrize("name", _names.NOT_LINEAR)
 def test_the_code_of_a_name_that_is_refused_is_not_linear(name):
     with pytest.raises(ValueError, match=f"'{name}' has no prediction: .*simulate"):

@@ -14,7 +14,10 @@ from bagua_jax.experiments.studies.measure import (
     with_sgd,
 )
 
+pytestmark = pytest.mark.quick
 
+
+@pytest.mark.release_except("False")
 @pytest.mark.parametrize("is_full", [False, True])
 def test_extragradient_has_the_same_noise_twice_or_once(is_full):
     def make(rate):
@@ -46,6 +49,7 @@ def test_extragradient_has_the_same_noise_twice_or_once(is_full):
         assert measured.value == pytest.approx(factor, rel=1e-5)
 
 
+@pytest.mark.release
 def test_marina_keeps_the_noise_of_a_dense_step():
     n, rate, p, a = 4, 0.1, 0.1, 0.9
     floor = rate**2 / n / (1 - a * a) * (1 + a * (1 - p)) / (1 - a * (1 - p))

@@ -16,6 +16,8 @@ from bagua_jax.theory import rates
 from bagua_jax.theory._by_name import AXIS, with_sgd
 from bagua_jax.theory._proofs import certificate, symmetry
 
+pytestmark = pytest.mark.quick
+
 VECTOR = np.zeros(5, np.float32)
 
 
@@ -77,6 +79,7 @@ def test_gradient_descent_has_its_exact_rate_or_no_proof():
         assert words in str(found)
 
 
+@pytest.mark.release_except("0.75-10-1-1.0")
 @pytest.mark.parametrize(
     ("delta", "k", "workers", "smoothness"),
     [(0.75, 10, 1, 1.0), (0.25, 10, 2, 1e-4), (0.25, 10_000, 2, 1e6)],
@@ -94,6 +97,7 @@ def test_heavy_ball_gets_no_proof_where_it_cycles_but_nesterov_gets_one():
     assert 0.81 < prove(lambda r: optax.sgd(r, 9 / 11, True), 1.0, 1, 0.01).rate < 0.9
 
 
+@pytest.mark.release
 def test_the_theorems_of_ef21_and_diana_promise_no_more_than_is_proved():
     step = rates.ef21_learning_rate(0.25, 1.0, 1.0, 0.1).value
     assert prove("ef21", step, delta=0.25).rate < rates.ef21_rate(step, 0.1).value
@@ -101,6 +105,7 @@ def test_the_theorems_of_ef21_and_diana_promise_no_more_than_is_proved():
     assert prove("diana", step, omega=3).rate < rates.diana_rate(step, 0.1, 0.25).value
 
 
+@pytest.mark.release
 def test_local_sgd_rests_only_at_a_shared_optimum():
     for step in 0.5, 1e-9:
         with pytest.raises(ValueError, match="does not rest.*shared_optimum=True"):
@@ -142,6 +147,7 @@ def from_server(g, t, compressor):
     return primitives.from_server(mean(g), compressor, axis_name=AXIS, key=key)
 
 
+@pytest.mark.release_except("twice with one key")
 @pytest.mark.parametrize(
     ("change", "variance"),
     [
@@ -209,6 +215,7 @@ def test_storm_has_the_rate_of_gradient_descent():
 # --- any number of workers, coins, and two compressors ---
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("error::UserWarning")
 def test_a_thousand_independent_errors_average_out():
     options = {"plan": "all_gather", "error_feedback": "none", "shared_optimum": True}
@@ -234,7 +241,7 @@ def ef21p_diana(rate, up, down):
     return optax.chain(algorithms.diana(up, axis_name=AXIS), optax.sgd(rate), server)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("algorithm", "given"),
     [
@@ -297,6 +304,7 @@ def test_the_matrix_of_reduced_workers_is_that_of_their_function():
         assert proof(x, state, losses, np.zeros(5), errors) == pytest.approx(due)
 
 
+@pytest.mark.release
 def test_each_compressor_gets_its_class():
     def make(rate, up, down):
         return descent(lambda g, t: from_server(send(up, g, t, worker()), t, down))(
@@ -325,6 +333,7 @@ def test_proxskip_has_the_rate_of_its_worst_quadratic():
     assert "coins" in found.assumptions
 
 
+@pytest.mark.release
 def test_marina_has_the_rate_of_gradient_descent_at_the_step_of_its_theorem():
     found = prove("marina", 0.44, 100, 0.01, omega=9, probability=0.1, params=VECTOR)
     assert_tight(found.rate, (1 - 0.0044) ** 2)
@@ -334,6 +343,7 @@ def draw(*salts):
     return jax.random.uniform(key_of(*salts))
 
 
+@pytest.mark.release_except("one coin twice")
 @pytest.mark.parametrize(
     ("moves", "probability"),
     [
@@ -352,6 +362,7 @@ def test_a_coin_has_its_probability(moves, probability):
     assert_tight(found.rate, 1 - probability * (1 - 0.9025))
 
 
+@pytest.mark.release_except("PRNGKey")
 @pytest.mark.parametrize("new_key", [jax.random.key, jax.random.PRNGKey])
 def test_a_key_may_be_carried_but_a_coin_may_not(new_key):
     def make(rate, is_sticky):
@@ -486,6 +497,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.release_except("float32 factor")
 @pytest.mark.parametrize("name", REFUSED)
 def test_what_the_argument_does_not_cover_is_refused(name):
     change, words = REFUSED[name]
@@ -563,6 +575,7 @@ def test_a_proof_says_if_its_constants_need_float64():
     assert "float64" not in cured.assumptions
 
 
+@pytest.mark.release
 def test_predict_judges_rounding_too():
     def predict(make, curvature):
         problem = theory.Quadratic(np.full((4, 1), curvature), np.ones((4, 1)))
@@ -580,6 +593,7 @@ def decayed(rate):
     return optax.chain(optax.add_decayed_weights(1e-8), optax.sgd(rate))
 
 
+@pytest.mark.release_except("ef21-given16-at most one", "local_sgd-given21-too large")
 @pytest.mark.parametrize(
     ("algorithm", "given", "words"),
     [
@@ -623,6 +637,7 @@ def test_a_faint_unstable_state_is_not_taken_for_rounding():
     assert prove(make, workers=1).rate == np.inf
 
 
+@pytest.mark.release_except("own, by a coin")
 @pytest.mark.parametrize("start", ["own", "own, by a coin", "the server's"])
 def test_a_large_server_rate_needs_a_model_with_equal_bits(start):
     def make(rate):
@@ -706,7 +721,7 @@ METHODS = [  # name, options, its class of compressors, whether the optimum is s
 ]
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(2 * len(METHODS)))
 def test_a_proof_holds_on_drawn_quadratics_and_along_real_runs(seed):
     rng = np.random.default_rng(seed)

@@ -21,6 +21,8 @@ from bagua_jax import Workers, primitives, testing, topologies, wire
 from bagua_jax.algorithms import decentralized
 from bagua_jax.topologies import MixingStep, Send, Topology
 
+pytestmark = pytest.mark.quick
+
 MOST = 17  # the largest number of workers
 
 
@@ -398,6 +400,7 @@ def test_topologies_are_hashable_values_of_python_numbers(row):
                 assert {type(i) for pair in send.pairs for i in pair} == {int}
 
 
+@pytest.mark.release_except("ring-lazy")
 @every_row
 def test_topologies_have_their_name_period_and_stochastic_weights(row):
     for topology in built(row):
@@ -426,6 +429,7 @@ def test_symmetry_is_as_stated(row):
     assert row.symmetric or not same
 
 
+@pytest.mark.release_except("from_matrix-de_bruijn")
 @every_row
 def test_every_topology_is_strongly_connected(row):
     for topology in built(row):
@@ -491,6 +495,7 @@ def test_contraction_is_the_second_eigenvalue_of_the_period(row):
             assert topology.contraction == expected, topology.n
 
 
+@pytest.mark.release_except("base_k-4")
 @every_row
 def test_exact_averaging_takes_the_expected_number_of_steps_or_never_happens(row):
     for topology in built(row):
@@ -509,6 +514,7 @@ def test_exact_averaging_takes_the_expected_number_of_steps_or_never_happens(row
         assert topology.steps_to(0) == (math.inf if found is None else found)
 
 
+@pytest.mark.release_except("from_matrix-columns")
 @every_row
 def test_steps_to_matches_brute_force_matrix_products(row):
     for topology in built(row)[::3]:
@@ -529,6 +535,7 @@ def test_steps_to_matches_brute_force_matrix_products(row):
         assert len(left) <= 1  # A path of 17 workers needs more than 1000 steps.
 
 
+@pytest.mark.release_except("base_k-3")
 @every_row
 def test_every_topology_passes_check_topology(row, devices):
     """Run the public check_topology, which covers simulation and devices."""
@@ -646,6 +653,7 @@ def test_compiled_bytes_match_the_number_of_messages(name, devices):
 # --- base_k --------------------------------------------------------------------------
 
 
+@pytest.mark.release_except("4")
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
 def test_base_k_is_exact_for_every_n(k):
     for n in range(1, 34):
@@ -801,6 +809,7 @@ def test_directed_messages_go_up():
 # --- random graphs -------------------------------------------------------------------
 
 
+@pytest.mark.release_except("8-None")
 @pytest.mark.parametrize("n, pairs", [(4, None), (8, None), (12, None), (9, 2), (7, 1)])
 def test_random_matchings_reduce_squared_disagreement_as_theory_predicts(n, pairs):
     """The remaining squared disagreement matches theory within 5 standard errors."""
@@ -1176,6 +1185,7 @@ def test_topologies_beyond_the_message_limit_are_refused(make, messages):
         make()
 
 
+@pytest.mark.release_except("binary_tree")
 @pytest.mark.parametrize("name", ["path", "star", "binary_tree", "erdos_renyi"])
 def test_metropolis_weights_are_correct_for_thousands_of_workers(name):
     # W is built in blocks of rows; n is larger than a block and not a multiple of it.

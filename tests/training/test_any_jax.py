@@ -120,16 +120,19 @@ def _check_exchange(form):
     assert not re.search(r"f32\[72,72\].* all-reduce\(", text)
 
 
+@pytest.mark.release_except("today-custom_vjp")
 @pytest.mark.parametrize("name", FORMS)
 def test_local_steps_draw_alike_in_the_forward_and_the_backward_pass(name):
     _check_local_steps(FORMS[name])
 
 
+@pytest.mark.release_except("today-platforms")
 @pytest.mark.parametrize("name", FORMS)
 def test_the_exchange_reaches_the_gradient_of_every_form(name):
     _check_exchange(FORMS[name])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["remat", "scan", "jit"])
 def test_a_renamed_primitive_changes_nothing(name, monkeypatch):
     monkeypatch.setattr(getattr(primitives, f"{name}_p"), "name", "another_name")
@@ -146,6 +149,7 @@ def unknown(request, each_jax, monkeypatch):  # noqa: F811
     monkeypatch.delitem(forms._NAMES, primitive)
 
 
+@pytest.mark.release_except("jit-today")
 @pytest.mark.usefixtures("unknown")
 def test_local_steps_refuse_an_unknown_primitive_with_a_draw():
     with pytest.raises(ValueError, match="'successor'.*noise=.equal."):
@@ -153,6 +157,7 @@ def test_local_steps_refuse_an_unknown_primitive_with_a_draw():
     _check_local_steps(_scan, noise="equal")
 
 
+@pytest.mark.release_except("jit-today")
 @pytest.mark.usefixtures("unknown")
 def test_the_exchange_is_right_around_an_unknown_primitive_and_names_it():
     form = lambda f, *args: jax.jit(functools.partial(_scan, f))(*args)  # noqa: E731

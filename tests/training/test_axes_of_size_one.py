@@ -17,6 +17,8 @@ from bagua_jax import Workers
 from bagua_jax.algorithms import bytegrad, local_sgd
 from bagua_jax.compressors import identity
 
+pytestmark = pytest.mark.quick
+
 PARAMS = {
     "table": 8 * draw(0, 16, 32),
     "layers": (draw(1, 2, 32, 96), draw(2, 2, 96), draw(3, 2, 96, 32)),
@@ -120,6 +122,7 @@ WAYS = {
 }
 
 
+@pytest.mark.release_except("compressor-explicit")
 @pytest.mark.parametrize(
     ("kind", "n"),
     [(AxisType.Explicit, 4), (AxisType.Explicit, 1), (AxisType.Auto, 2)],
@@ -159,8 +162,8 @@ def trace_in_shard_map(tx):
         jax.eval_shape(lambda p: jax.shard_map(step, **names)(p, tx.init(p)), params)
 
 
+@pytest.mark.release_except("eager_diloco-local_steps=3")
 @pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
-@pytest.mark.sampled(8)
 def test_every_algorithm_takes_such_arrays_in_a_chain(row):
     trace_in_shard_map(row.make("data"))
 
@@ -172,6 +175,7 @@ WRAPPED = {
 }
 
 
+@pytest.mark.release_except("flattened")
 @pytest.mark.parametrize("name", WRAPPED)
 def test_wrappers_take_them_too(name):
     trace_in_shard_map(WRAPPED[name]())

@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 from jax.sharding import PartitionSpec as P
 
 import bagua_jax
@@ -22,6 +23,7 @@ def instructions(lowered) -> str:
     return header + re.sub(r",? metadata=\{[^}]*\}", "", body)
 
 
+@pytest.mark.release
 def test_a_loop_compiles_to_the_hand_written_program(devices):
     """Both programs have the same instructions and the same donated buffers.
 

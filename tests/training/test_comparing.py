@@ -17,6 +17,8 @@ from bagua_jax import Workers
 from bagua_jax.algorithms import compressed_mean, gradient_allreduce
 from bagua_jax.compressors import blockwise, identity
 
+pytestmark = pytest.mark.quick
+
 KEY = jax.random.key(0)
 LOSSES = {
     "mean": (lambda p, x: jnp.mean((x @ p - 1) ** 2), "equal: the loss is"),
@@ -65,6 +67,7 @@ def steps(loss_fn):
     )
 
 
+@pytest.mark.release_except("masked")
 @pytest.mark.parametrize("name", LOSSES)
 def test_compare_names_the_reason_for_a_difference(name):
     loss_fn, reason = LOSSES[name]
@@ -94,6 +97,7 @@ def test_compare_detects_a_summed_loss_unequal_initial_params_and_wrong_gradient
         assert said.startswith("different") and reason in said, said
 
 
+@pytest.mark.release_except("tx1")
 @pytest.mark.parametrize("tx", [optax.sgd(0.1), optax.sgd(0.1, momentum=0.9)])
 def test_compare_accepts_a_params_and_opt_state_tuple_as_one_state(tx):
     """`compare` accepts one ``(params, opt_state)`` tuple, or one for each step."""
@@ -186,6 +190,7 @@ def verdict(tx, spoil=lambda g: g, cast="float32", returns="state"):
     return bagua_jax.compare(plain, new, (a, b), ROWS)
 
 
+@pytest.mark.release_except("adam-tf32")
 @pytest.mark.parametrize("cast", CASTS)
 @pytest.mark.parametrize("tx", [optax.sgd(0.1), optax.adam(1e-3)], ids=["sgd", "adam"])
 def test_rounding_is_equal_and_a_wrong_gradient_is_not_in_any_precision(cast, tx):
@@ -195,6 +200,7 @@ def test_rounding_is_equal_and_a_wrong_gradient_is_not_in_any_precision(cast, tx
     assert said.startswith("different") and "the gradients are wrong" in said, said
 
 
+@pytest.mark.release_except("tx1-inf-state-different: .* not finite in the new step")
 @pytest.mark.parametrize(
     ("tx", "spoil", "returns", "expected"),
     [
@@ -246,6 +252,7 @@ def test_steps_may_donate_and_the_bytes_follow_the_verdict():
     assert lines[0].startswith("equal") and "not counted" in lines[1]
 
 
+@pytest.mark.release_except("1-equal")
 @pytest.mark.parametrize(("factor", "expected"), [(1, "equal"), (4, "different")])
 def test_nnx_objects_that_are_updated_in_place_are_compared(factor, expected):
     nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
@@ -266,6 +273,7 @@ def test_nnx_objects_that_are_updated_in_place_are_compared(factor, expected):
     assert optimizer.step[...] == 0
 
 
+@pytest.mark.release_except("none-True")
 @pytest.mark.parametrize(
     ("form", "is_exact"),
     [

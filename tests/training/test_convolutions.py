@@ -43,6 +43,7 @@ def problem(case, n):
     return train, draw(n, *of_kernel), draw(n, 2, *of_x)
 
 
+@pytest.mark.release_except("3-0-strided")
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize(("n", "shared"), [(1, 0), (2, 1), (3, 0), (8, 0)])
 def test_simulated_convolutions_match_vmap_in_values_and_gradients(case, n, shared):

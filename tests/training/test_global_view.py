@@ -17,6 +17,8 @@ import bagua_jax
 from bagua_jax import Workers
 from bagua_jax.training._global_batch import interpreter
 
+pytestmark = pytest.mark.quick
+
 B, N = 8, 4
 KEY = jax.random.key(1)
 
@@ -411,6 +413,7 @@ def require_equal(expected, found, rtol=2e-6):
         assert off <= rtol * largest, (jax.tree_util.keystr(path), off, largest)
 
 
+@pytest.mark.release_except("summed")
 @pytest.mark.parametrize("name", LOSSES)
 def test_the_mean_of_worker_gradients_is_the_global_gradient(name):
     expected, found, said = both(LOSSES[name])
@@ -464,6 +467,7 @@ OPERATIONS = {  # h: activations of the batch; w (matrix), b (vector): parameter
 }
 
 
+@pytest.mark.release
 @settings(max_examples=12)
 @given(st.lists(st.sampled_from(sorted(OPERATIONS)), min_size=3, max_size=8))
 def test_value_and_mean_gradient_of_random_programs_match_plain_jax(names):

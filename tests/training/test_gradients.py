@@ -201,6 +201,7 @@ def taken(case):
     return fn
 
 
+@pytest.mark.release_except("shard_map-2")
 @pytest.mark.parametrize(
     ("place", "n"),
     [(place, n) for place in ("vmap", "shard_map") for n in (1, 2, 3, 8)]
@@ -264,6 +265,7 @@ TRANSFORMS = {
 }
 
 
+@pytest.mark.release_except("decentralized")
 @pytest.mark.parametrize("name", TRANSFORMS)
 def test_an_averaged_loss_trains_the_same_in_simulation_and_on_devices(name):
     finals = []
@@ -282,6 +284,7 @@ def test_an_averaged_loss_trains_the_same_in_simulation_and_on_devices(name):
         )
 
 
+@pytest.mark.release_except("simulate")
 @both_places
 def test_gradient_allreduce_training_matches_single_device_training(place):
     p = params()
@@ -317,6 +320,7 @@ def test_value_and_grad_supports_argnums_has_aux_and_keyword_arguments(place):
     np.testing.assert_allclose(last, 2 * x.sum(1))
 
 
+@pytest.mark.release_except("float32-simulate")
 @both_places
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32"])
 def test_weights_span_both_axes_of_a_hierarchy_and_keep_the_loss_dtype(place, dtype):
@@ -347,6 +351,7 @@ def test_value_and_gradient_are_zero_if_no_worker_has_a_sample(place):
     np.testing.assert_array_equal([value, grad], np.zeros((2, 3)))
 
 
+@pytest.mark.release_except("simulate")
 @both_places
 def test_a_nan_weight_or_loss_propagates_unless_the_weight_is_zero(place):
     """A NaN propagates from a weight, or from the loss of a worker that has samples."""

@@ -66,6 +66,7 @@ def noise(n, steps, d, seed=0):
 # --- the decision to skip a step ------------------------------------------------------
 
 
+@pytest.mark.release_except("3-simulate--inf")
 @BAD
 @both_places
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
@@ -112,6 +113,7 @@ def test_a_non_finite_update_skips_a_step_whose_gradients_are_finite(place):
     assert not np.asarray(updates)[1].any() and np.asarray(updates)[[0, 2]].all()
 
 
+@pytest.mark.release_except("simulate")
 @both_places
 def test_an_infinity_in_the_state_does_not_skip_the_step(place):
     """A valid state may be infinite, like the initial best loss of a scheduler."""
@@ -217,6 +219,7 @@ def test_skip_not_finite_after_an_all_reduce_sends_no_extra_bytes():
 # --- giving up ------------------------------------------------------------------------
 
 
+@pytest.mark.release_except("bytegrad_adam-False-devices")
 @both_places
 @pytest.mark.parametrize("chain, own", [(bytegrad_adam, False), (gossip, True)])
 def test_skip_not_finite_returns_nan_after_too_many_consecutive_skips(
@@ -261,6 +264,7 @@ def test_max_consecutive_must_be_a_non_negative_integer(value):
 # --- in loops of other kinds ----------------------------------------------------------
 
 
+@pytest.mark.release_except("devices")
 @both_places
 def test_skip_not_finite_around_accumulate_drops_only_the_nan_micro_batch(place):
     """Only the bad micro-batch is dropped; the remaining ones form the step."""
@@ -276,6 +280,7 @@ def test_skip_not_finite_around_accumulate_drops_only_the_nan_micro_batch(place)
     chex.assert_trees_all_equal(ours.inner_state, theirs.inner_state)
 
 
+@pytest.mark.release
 @both_places
 def test_skip_not_finite_inside_accumulate_drops_the_whole_step_on_a_nan(place):
     k, gradients = 2, noise(4, 8, 6)
@@ -325,6 +330,7 @@ def test_a_nan_in_one_model_shard_skips_the_step():
         assert bool(state.last_finite) == (bad == 0) == np.asarray(updates).any()
 
 
+@pytest.mark.release_except("simulate")
 @both_places
 def test_a_nan_batch_can_be_skipped_with_an_exchange_in_the_backward_pass(place):
     """The exchange keeps its old state if the guarded optimizer skips the step."""
@@ -405,6 +411,7 @@ OPTAX = {
 }
 
 
+@pytest.mark.release_except("MultiSteps varying-bytegrad_adam-False")
 @pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.parametrize("chain", [bytegrad_adam, gossip])
 @pytest.mark.parametrize("wrapper", OPTAX)

@@ -9,6 +9,7 @@ from bagua_jax.algorithms import bytegrad, ef21, gradient_allreduce
 from bagua_jax.compressors import topk
 
 pytestmark = [
+    pytest.mark.quick,
     # Keras' variables and arrays do not support this option of NumPy 2.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
@@ -75,6 +76,7 @@ def test_the_exact_mean_trains_as_keras_does_with_loss_scaling_and_validation(ke
         np.testing.assert_allclose(*(x.history[name] for x in logs), rtol=1e-5)
 
 
+@pytest.mark.release
 def test_eight_bits_send_a_quarter_and_resume_from_the_models_own_file(keras, tmp_path):
     file, plain_file = tmp_path / "a.weights.h5", tmp_path / "b.weights.h5"
     whole, resumed, plain = make(keras, FEEDBACK), make(keras, FEEDBACK), make(keras)
@@ -96,6 +98,7 @@ def test_eight_bits_send_a_quarter_and_resume_from_the_models_own_file(keras, tm
     np.testing.assert_allclose(flat(fewer), flat(whole), atol=2e-3)
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:Use `metadata`:DeprecationWarning")  # in Keras
 def test_error_feedback_resumes_from_an_orbax_checkpoint(keras, tmp_path):
     if not hasattr(keras.callbacks, "OrbaxCheckpoint"):
@@ -135,6 +138,7 @@ def test_mistakes_are_refused(keras):
         exchanged(keras.Sequential([keras.layers.Dense(1)]), workers, exchange=EXACT)
 
 
+@pytest.mark.release
 def test_a_loss_scale_that_grows_does_not_change_the_memory(keras, tmp_path):
     def scaled(growth):
         model = make(keras)

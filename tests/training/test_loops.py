@@ -88,6 +88,7 @@ FROZEN = {
 }
 
 
+@pytest.mark.release_except("partition, exchange inside-exact")
 @pytest.mark.parametrize("exchange", [exact, with_error])
 @pytest.mark.parametrize("name", FROZEN)
 @pytest.mark.filterwarnings("ignore:bytegrad. its chain freezes")
@@ -118,6 +119,7 @@ def test_frozen_leaves_are_unchanged_and_replicated_if_the_exchange_comes_first(
     )
 
 
+@pytest.mark.release_except("simulate")
 @both_places
 def test_optimizer_state_before_an_exchange_gets_a_worker_axis(place):
     tx = optax.chain(optax.ema(0.9, debias=False), with_error(), optax.sgd(0.01))
@@ -130,6 +132,7 @@ def test_optimizer_state_before_an_exchange_gets_a_worker_axis(place):
     assert state[1][0].count.shape == ()
 
 
+@pytest.mark.release_except("declared decentralized")
 @pytest.mark.parametrize(
     "name", ["decentralized", "local_sgd", "diloco", "declared decentralized"]
 )
@@ -152,6 +155,7 @@ def test_per_worker_parameters_are_detected(name):
         np.testing.assert_allclose(finals[0][leaf], finals[1][leaf], atol=1e-5)
 
 
+@pytest.mark.release_except("2-devices")
 @both_places
 @pytest.mark.parametrize("n", [1, 2, 8])
 def test_a_step_may_return_only_the_state(place, n):
@@ -176,6 +180,7 @@ def test_a_step_may_return_only_the_state(place, n):
     assert jax.tree.map(jnp.shape, stacked) == {"sum": (n, 2), "count": ()}
 
 
+@pytest.mark.release_except("devices")
 @both_places
 def test_average_takes_per_worker_keys_and_integers_from_worker_0(place):
     workers = PLACES[place](3)
@@ -323,6 +328,7 @@ COMMUNICATE = {
 }
 
 
+@pytest.mark.release_except("in jit-simulate")
 @both_places
 @pytest.mark.parametrize("name", COMMUNICATE)
 def test_forgotten_in_specs_are_refused(place, name):

@@ -67,6 +67,7 @@ def made_targets(steps, n=N, d=D):
     return (1 + 0.1 * rng.normal(size=(n, steps, d))).astype(np.float32)
 
 
+@pytest.mark.release_except("feedback-simulate")
 @both_places
 @pytest.mark.parametrize("chain", CHAINS)
 def test_overflow_at_one_worker_halves_the_scale_of_all(place, chain):
@@ -92,6 +93,7 @@ def test_overflow_at_one_worker_halves_the_scale_of_all(place, chain):
     )
 
 
+@pytest.mark.release_except("devices")
 @both_places
 def test_scaling_preserves_gradients_that_would_underflow(place):
     """The gradients underflow in float16, so nothing is learnt with a scale of 1."""
@@ -152,6 +154,7 @@ def test_dynamic_loss_scale_gives_up_with_nan_like_skip_not_finite():
     assert np.isfinite(x[:3]).all() and np.isnan(x[3:]).all()
 
 
+@pytest.mark.release_except("True-devices")
 @both_places
 @pytest.mark.parametrize("around", [True, False])
 def test_dynamic_loss_scale_works_around_and_inside_accumulate(place, around):

@@ -26,6 +26,7 @@ GATHERED = {
 }
 
 
+@pytest.mark.release
 def test_the_mean_of_payloads_equals_the_mean_of_decoded_vectors():
     x = jax.random.normal(jax.random.key(0), (8, 5000))
     key = jax.random.key(1)
@@ -51,6 +52,7 @@ def test_the_mean_of_payloads_equals_the_mean_of_decoded_vectors():
         np.testing.assert_allclose(own, own_on_devices, rtol=1e-6)
 
 
+@pytest.mark.release_except("topk(0.01)")
 @pytest.mark.parametrize("name", GATHERED)
 def test_adding_a_payload_equals_adding_its_decoded_vector(name):
     c, x = GATHERED[name], jnp.linspace(-1, 2, 5000)
@@ -92,6 +94,7 @@ print(json.dumps(found))
 """
 
 
+@pytest.mark.release
 def test_memory_grows_neither_with_the_workers_nor_with_the_buckets():
     """Temporary memory stays below 2.1 copies of the parameters, up to 128 workers.
 

@@ -12,6 +12,8 @@ from jax.sharding import PartitionSpec as P
 import bagua_jax
 from bagua_jax.algorithms import bytegrad, decentralized, gradient_allreduce
 
+pytestmark = pytest.mark.quick
+
 EXACT = optax.chain(gradient_allreduce(axis_name="data"), optax.sgd(1.0))
 
 
@@ -52,6 +54,7 @@ def in_a_scan(p, x, key):
     return jax.lax.scan(add, 0 * p, jax.random.split(key, 3))[0]
 
 
+@pytest.mark.release_except("of_own_key-False")
 @pytest.mark.parametrize(
     ("loss_fn", "is_faulty"),
     [(noisy, True), (in_a_scan, True), (one_coin, False), (of_own_key, False)],
@@ -68,6 +71,7 @@ def test_equal_noise_for_different_rows_warns(devices, loss_fn, is_faulty):
     assert all("value_and_grad(loss_fn, workers, exchange=" in text for text in found)
 
 
+@pytest.mark.release_except("True")
 @pytest.mark.parametrize("is_own", [False, True])
 def test_identical_gradients_on_all_workers_warn(devices, is_own):
     """A step that draws its own batch warns if all workers use the same key."""

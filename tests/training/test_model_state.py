@@ -113,8 +113,8 @@ TRANSFORMS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", TRANSFORMS)
-@pytest.mark.sampled(3)
 def test_a_resnet_with_per_worker_statistics(name):
     """Per-worker statistics differ and keep their shapes, simulated or on devices."""
     found = {}
@@ -136,8 +136,8 @@ def test_a_resnet_with_per_worker_statistics(name):
             np.testing.assert_allclose(a, b, rtol=0, atol=5e-3)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("place", PLACES)
-@pytest.mark.sampled(2)
 def test_synchronized_statistics_match_one_device(place):
     """Loss, parameters and statistics match; the backward pass has collectives."""
     tx = optax.chain(gradient_allreduce(axis_name=AXIS), SGD)

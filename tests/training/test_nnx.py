@@ -117,8 +117,8 @@ def same(found, models):
         assert np.all(np.asarray(key) == np.asarray(first))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("n", [1, 3])
-@pytest.mark.sampled(2)
 def test_batch_statistics_and_rng_streams_work_in_a_loop_of_workers(devices, n):
     models, expected = plain(n)
     assert len({float(m.norm.mean[...][0]) for m in models}) == n
@@ -134,6 +134,7 @@ def test_batch_statistics_and_rng_streams_work_in_a_loop_of_workers(devices, n):
         same(state[:2], models)
 
 
+@pytest.mark.release
 def test_nnx_training_under_pmap_matches_the_reference(devices):
     n = 2
     models, expected = plain(n)
@@ -146,6 +147,7 @@ def test_nnx_training_under_pmap_matches_the_reference(devices):
     same((jax.tree.map(lambda x: x[0], state[0]), state[1]), models)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_typed", [True, False])
 def test_nnx_optimizer_in_shard_map_matches_whole_batch_training(devices, is_typed):
     """``nnx.Optimizer`` with synchronized statistics matches whole-batch training."""
@@ -184,6 +186,7 @@ def test_nnx_optimizer_in_shard_map_matches_whole_batch_training(devices, is_typ
             assert (a == b).all()
 
 
+@pytest.mark.release
 def test_nnx_value_and_grad_supports_weight_has_aux_and_wrt(devices):
     """One worker has no samples, and only one layer is differentiated."""
 

@@ -79,6 +79,7 @@ def run(mesh, step, state):
     return state, float(out["loss"])
 
 
+@pytest.mark.release_except("Explicit-True-set_mesh")
 @pytest.mark.parametrize("within", ["plain", "set_mesh"])
 @pytest.mark.parametrize("sharded", [False, True])
 @pytest.mark.parametrize("kind", ["Auto", "Explicit"])
@@ -109,6 +110,7 @@ def test_data_parallel_with_gradient_allreduce_matches_plain_jax(kind, sharded, 
         assert p[leaf].sharding.spec == specs[leaf]
 
 
+@pytest.mark.release_except("Explicit")
 @pytest.mark.parametrize("kind", ["Auto", "Explicit"])
 def test_an_eager_state_gets_its_missing_worker_axis(kind):
     mesh = grid(kind)
@@ -220,6 +222,7 @@ MESHES = {
 }
 
 
+@pytest.mark.release_except("simulate-another size")
 @pytest.mark.parametrize("name", MESHES)
 @pytest.mark.parametrize("make", [Workers.simulate, Workers.devices])
 def test_workers_run_under_any_mesh(make, name):

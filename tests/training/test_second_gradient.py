@@ -12,6 +12,8 @@ from bagua_jax import Workers, algorithms, compressors, worker_local
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax.algorithms import gradients, weights
 
+pytestmark = pytest.mark.quick
+
 AXIS = "workers"
 X = {"layers": np.arange(6000, dtype="f").reshape(2, -1), "b": np.ones(4, "f")}
 
@@ -65,6 +67,7 @@ WRAPPERS = {
 }
 
 
+@pytest.mark.release_except("local")
 @pytest.mark.parametrize("name", WRAPPERS)
 def test_a_wrapper_hands_on_both_functions(name):
     found = updates(WRAPPERS[name](method()), 8.0 if name == "loss_scale" else 1.0)
@@ -72,6 +75,7 @@ def test_a_wrapper_hands_on_both_functions(name):
         np.testing.assert_array_equal(found[key][1], 13 * x)
 
 
+@pytest.mark.release_except("False-0.5")
 @pytest.mark.parametrize("scale", [0.5, 2.0**15])
 @pytest.mark.parametrize("is_scaled", [False, True])
 def test_a_second_gradient_is_divided_by_the_loss_scale_once(scale, is_scaled):

@@ -44,6 +44,7 @@ def test_each_worker_has_the_gradient_of_its_rows_wherever_they_are():
     assert distance(stacks(found), own) < 1e-5
 
 
+@pytest.mark.release_except("spec1-False-For FSDP use")
 @pytest.mark.parametrize(
     ("spec", "reads", "warning"),
     [(P(), True, "reads the gradient.*exchange="), (P("data"), False, "For FSDP use")],
@@ -91,6 +92,7 @@ ROWS, START = jnp.arange(8.0), jnp.ones(2)
 WHOLE = functools.partial(line, x=ROWS)
 
 
+@pytest.mark.release_except("lbfgs")
 @pytest.mark.parametrize(
     ("tx", "extra"),
     [

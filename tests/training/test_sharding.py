@@ -121,8 +121,8 @@ def assert_near(found, expected, tolerance):
         np.testing.assert_allclose(found[name], x, rtol=0, atol=tolerance, err_msg=name)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.sampled(3)
 def test_results_match_processing_the_shards_one_by_one(name):
     """Without a model axis, the same transform processes the shards one by one."""
     _, found, _ = train(on_mesh(), *CASES[name](sharded))
@@ -132,6 +132,7 @@ def test_results_match_processing_the_shards_one_by_one(name):
     assert_near(found, expected, 2e-3 if name == "bytegrad" else 2e-6)
 
 
+@pytest.mark.release_except("gradient_allreduce")
 @pytest.mark.parametrize("name", LINEAR)
 def test_results_match_those_without_sharding(name):
     _, found, _ = train(on_mesh(), *CASES[name](sharded))
@@ -139,6 +140,7 @@ def test_results_match_those_without_sharding(name):
     assert_near(found, expected, 2e-6)
 
 
+@pytest.mark.release
 def test_powersgd_under_gspmd_keeps_its_results_and_gathers_no_matrix():
     tx, own = CASES["powersgd"](lambda tx: tx)
     _, found, program = train(on_mesh(), tx, own)
@@ -160,6 +162,7 @@ def over_workers(program):
     return found
 
 
+@pytest.mark.release_except("demo")
 @pytest.mark.parametrize("name", CASES)
 def test_each_device_exchanges_its_shard_and_nothing_is_gathered(name):
     state, _, program = train(on_mesh(), *CASES[name](sharded), steps=1)

@@ -16,6 +16,8 @@ from bagua_jax import algorithms as alg
 from bagua_jax.experimental import programs
 from bagua_jax.network import measuring
 
+pytestmark = pytest.mark.quick
+
 AXIS = "workers"
 
 
@@ -27,6 +29,7 @@ def normal(*shape):
     return np.float32(np.random.default_rng(0).normal(size=shape))
 
 
+@pytest.mark.release_except("6-2")
 @pytest.mark.parametrize(("n", "devices"), [(2, 1), (6, 2), (6, 3), (24, 8)])
 def test_collectives_equal_numpy(n, devices):
     x, order = normal(n, 2 * n, n), np.random.default_rng(1).permutation(n)
@@ -104,6 +107,7 @@ def gossip(axis):
     )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("make", "shape", "devices"),
     [(signs, 8, 2), (signs, (2, 4), 4), (gossip, (4, 2), 2)],
@@ -144,6 +148,7 @@ print(workers.rows(workers.spmd(step, workers.spec)(workers.stack(workers.own)))
 """
 
 
+@pytest.mark.release
 def test_each_process_feeds_and_reads_its_own_workers():
     first, second = run_two(["-c", IN_PROCESSES], devices=2)
     assert "[35 28 29 30]" in first and "[31 32 33 34]" in second
@@ -160,6 +165,7 @@ def test_consecutive_workers_share_a_device():
     np.testing.assert_allclose(steps(x.T), x.sum(1), atol=1e-6)
 
 
+@pytest.mark.release_except("<lambda>-1.75")
 @pytest.mark.parametrize(
     ("exchange", "vectors"),
     [

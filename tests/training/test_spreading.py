@@ -16,6 +16,8 @@ import bagua_jax
 from bagua_jax import Models, Workers, saving
 from bagua_jax import algorithms as alg
 
+pytestmark = pytest.mark.quick
+
 START = {
     "in": jnp.linspace(-1, 1, 8 * 600).reshape(8, 600) / 3,  # several buckets
     "bias": jnp.zeros(600),
@@ -77,6 +79,7 @@ def close(found, expected, atol=1e-6):
         np.testing.assert_allclose(x, y, rtol=0, atol=atol)
 
 
+@pytest.mark.release_except("auto-8")
 @pytest.mark.parametrize(
     ("kind", "n"),
     [("simulated", 1), ("simulated", 3), ("auto", 8), ("explicit", 4), ("two axes", 2)],
@@ -91,6 +94,7 @@ def test_spread_gradient_allreduce_matches_plain_jax_training(kind, n):
     close(params, plain()[0], atol=2e-5)  # Adam divides by small gradients
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["simulated", "explicit"])
 def test_algorithms_match_the_same_step_written_per_worker(kind):
     """Check error feedback and local steps, with a loss that is a mean over rows."""
@@ -193,6 +197,7 @@ def test_a_single_model_is_refused_if_workers_need_their_own():
         bagua_jax.spread(tx, workers).init(START)
 
 
+@pytest.mark.release_except("auto")
 @pytest.mark.parametrize("kind", ["simulated", "auto"])
 def test_a_scan_over_micro_batches_under_each_worker_matches_plain_jax(kind):
     """Under each_worker, gradients are shaped like params, so a scan can sum them."""
@@ -406,6 +411,7 @@ def test_complex_parameters_need_split_real_and_imaginary():
     np.testing.assert_allclose(found, jax.grad(loss_fn)(w, x), rtol=1e-5)
 
 
+@pytest.mark.release_except("False")
 @pytest.mark.parametrize("by_name", [False, True])
 def test_nnx_random_streams_work_with_a_plain_parameter_tree(by_name):
     """The stream's counter advances whether rngs is passed by position or by name."""

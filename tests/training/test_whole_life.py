@@ -25,7 +25,10 @@ import bagua_jax
 from bagua_jax import Workers, algorithms, compressors, saving
 
 # A bad batch is reported in some later call; tests/training/local has that warning.
-pytestmark = pytest.mark.filterwarnings("ignore:.*not finite:RuntimeWarning")
+pytestmark = [
+    pytest.mark.quick,
+    pytest.mark.filterwarnings("ignore:.*not finite:RuntimeWarning"),
+]
 
 LIVES = int(os.environ.get("LIVES", 0))
 COUNTS = (1, 2, 3, 8) if LIVES else (2, 3)

@@ -57,6 +57,7 @@ def step(workers):
 # --- inference -----------------------------------------------------------------------
 
 
+@pytest.mark.release
 @both_places
 @shapes
 def test_specs_infers_replicated_params_and_counter_and_a_per_worker_residual(
@@ -127,6 +128,7 @@ def test_in_specs_may_be_a_single_spec_or_a_pytree_prefix():
 # --- the same program in simulation and on devices -----------------------------------
 
 
+@pytest.mark.release_except("4")
 @shapes
 def test_training_in_simulation_matches_training_on_devices(shape):
     batches = np.random.default_rng(0).standard_normal((5, 4, 3)).astype(np.float32)
@@ -164,6 +166,7 @@ def test_workers_are_in_row_major_order(place, shape):
 # --- inputs and outputs of spmd ------------------------------------------------------
 
 
+@pytest.mark.release_except("4-simulate")
 @both_places
 @shapes
 def test_typed_keys_work_as_inputs_and_outputs(place, shape):
@@ -282,6 +285,7 @@ def test_spmd_programs_keep_their_name_and_can_be_lowered_and_compiled(place):
     np.testing.assert_allclose(program(np.ones((4, 3))), np.ones(3))
 
 
+@pytest.mark.release_except("simulate")
 @both_places
 def test_a_step_is_not_retraced_after_its_second_call(place):
     """After two calls with its own results, a step is not traced again."""
@@ -357,6 +361,7 @@ def test_spmd_runs_a_scan_that_contains_a_collective(place):
     np.testing.assert_allclose(got, 1.5 + 0.9**3 * (x - 1.5), atol=1e-6)
 
 
+@pytest.mark.release_except("devices")
 @both_places
 def test_spmd_programs_work_inside_jit_and_grad(place):
     """The function that spmd returns can be called inside jit."""

@@ -98,6 +98,7 @@ def sgd():
 # --- accumulate ----------------------------------------------------------------------
 
 
+@pytest.mark.release_except("simulate-bytegrad adam")
 @pytest.mark.parametrize(
     "place, chain",
     [
@@ -127,6 +128,7 @@ def test_accumulating_equals_one_large_batch(place, chain):
     assert not any(np.asarray(a).any() for a in jax.tree.leaves(state.accumulated))
 
 
+@pytest.mark.release_except("simulate")
 @both_places
 def test_accumulate_with_every_k_of_one_equals_the_inner_transform(place):
     chain = CHAINS["bytegrad feedback"]
@@ -159,6 +161,7 @@ def micro_step_program(tx):
     return run.lower(state, params, grads).compile().as_text()
 
 
+@pytest.mark.release_except("allreduce sgd")
 @pytest.mark.parametrize("chain", ["allreduce sgd", "bytegrad adam"])
 def test_the_exchange_is_compiled_once_and_annotated_with_its_frequency(chain):
     text = micro_step_program(bagua_jax.accumulate(CHAINS[chain](), 4))
@@ -382,6 +385,7 @@ def descend(updates, state, params, tx):
     return optax.apply_updates(params, updates), state
 
 
+@pytest.mark.release_except("8")
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 def test_micro_batches_are_weighted_by_their_token_counts(devices, n):
     """Run two groups of three micro-batches and flush the rest, after optax.clip."""
@@ -431,6 +435,7 @@ def test_nested_weighted_accumulation_in_a_jitted_step_equals_one_large_batch(de
     np.testing.assert_allclose(carry[0], large_batches(x, lengths, MICRO), atol=1e-5)
 
 
+@pytest.mark.release_except("devices")
 @pytest.mark.parametrize("place", PLACES)
 def test_micro_batch_weights_passed_to_update_under_spread_match_large_batches(
     place, devices
@@ -574,6 +579,7 @@ WRAPPERS = {
 }
 
 
+@pytest.mark.release_except("conditionally_transform-bytegrad feedback")
 @pytest.mark.parametrize("chain", ["allreduce sgd", "bytegrad feedback"])
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 def test_varying_lets_an_exchange_run_inside_optax_wrappers(wrapper, chain):
@@ -681,8 +687,8 @@ def own_steps(tx, x, grads, axis=None):
     return lax.scan(step, state, grads)
 
 
+@pytest.mark.release_except("3")
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
-@pytest.mark.sampled(2)
 def test_local_transforms_keep_a_state_for_each_worker(devices, n):
     """local(tx) and an exchange equal the mean of tx run separately on n machines."""
     rng = np.random.default_rng(n)
@@ -760,6 +766,7 @@ BRANCHING = {
 }
 
 
+@pytest.mark.release_except("loops")
 @pytest.mark.parametrize("name", BRANCHING)
 def test_local_runs_branching_transforms_like_independent_workers(name):
     """local makes the branch types match; results equal those of separate workers."""

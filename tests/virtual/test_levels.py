@@ -13,6 +13,8 @@ from bagua_jax import virtual
 from bagua_jax.network import ShiftedExponential
 from bagua_jax.virtual.levels import Rank
 
+pytestmark = pytest.mark.quick
+
 N, D = 6, 5000
 RATE, OUTER = 0.05, 0.7
 
@@ -58,6 +60,7 @@ def loop(levels, targets, merge):
     return model
 
 
+@pytest.mark.release
 def test_training_with_two_server_levels_matches_a_reference_loop(trip):
     levels = virtual.two_levels(trip, [0, 0, 1, 1, 1, 2], between=3.0, every=4)
     assert (np.diff(levels.time) >= 0).all()

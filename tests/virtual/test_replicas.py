@@ -13,6 +13,8 @@ from bagua_jax.asynchrony import Event, staleness
 from bagua_jax.network import ShiftedExponential
 from bagua_jax.virtual.replicas import Kind
 
+pytestmark = pytest.mark.quick
+
 N, D = 6, 5000
 
 
@@ -61,6 +63,7 @@ def mean_of_first(models):
     return models[:, 0].mean()
 
 
+@pytest.mark.release_except("<lambda>2")
 @pytest.mark.parametrize(
     "scheme",
     [

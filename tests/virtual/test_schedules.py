@@ -9,6 +9,8 @@ import pytest
 from bagua_jax import virtual
 from bagua_jax.network import Link, Network, ShiftedExponential
 
+pytestmark = pytest.mark.quick
+
 N, T = 8, 60
 
 

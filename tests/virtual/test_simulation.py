@@ -11,6 +11,8 @@ import pytest
 from bagua_jax import Workers, algorithms, compressors, virtual, worker_local
 from bagua_jax.network import ShiftedExponential
 
+pytestmark = pytest.mark.quick
+
 N, T, D = 8, 24, 5000
 RATE = 0.25  # a power of two: products are exact, however XLA fuses them
 
@@ -56,6 +58,7 @@ def loop(schedule, targets, learning_rate, momentum=0.0):
     return np.stack(versions)
 
 
+@pytest.mark.release_except("scheme2")
 @pytest.mark.parametrize(
     "scheme",
     [

@@ -8,6 +8,8 @@ from wire_programs import D, lower_here, quantized, rotating, scatter_gather
 
 from bagua_jax import Workers, wire
 
+pytestmark = pytest.mark.quick
+
 ROW = D / 8 + 8  # bytes of one partition: its 8-bit values and their range
 
 

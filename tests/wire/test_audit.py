@@ -14,6 +14,8 @@ from jax.sharding import PartitionSpec as P
 import bagua_jax
 from bagua_jax.algorithms import bytegrad, gradient_allreduce, powersgd
 
+pytestmark = pytest.mark.quick
+
 MESH = jax.make_mesh((4,), ("data",), (AxisType.Auto,), devices=jax.devices()[:4])
 WORKERS = bagua_jax.Workers.on(MESH, "data")
 
@@ -76,6 +78,7 @@ def test_each_array_of_a_combined_all_reduce_gets_the_users_own_line():
     assert len(bagua_jax.audit(plain(), plain(), top=1).largest) == 1
 
 
+@pytest.mark.release_except("bytegrad")
 @pytest.mark.parametrize("exchange", [bytegrad, powersgd])
 def test_the_exchange_is_not_listed(exchange):
     tx = exchange(axis_name="data")
@@ -146,6 +149,7 @@ def test_wrong_arguments_are_refused():
         bagua_jax.audit(plain(), plain(), top=-1)
 
 
+@pytest.mark.release_except("bytegrad")
 @pytest.mark.filterwarnings("ignore:.*saves less than it could")
 @pytest.mark.parametrize("exchange", [bytegrad, gradient_allreduce])
 def test_through_exchange_only_the_line_that_undoes_the_saving_is_listed(exchange):

@@ -14,7 +14,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import wire
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 N, D = 8, 65_536
 VECTOR = 4 * D  # bytes of one worker's float32 vector

@@ -11,6 +11,8 @@ from wire_programs import W, lower, lower_here, repeated, scanned, shift, step_n
 from bagua_jax import Workers, wire
 from bagua_jax.branches import switch
 
+pytestmark = pytest.mark.quick
+
 VECTOR = "tensor<100xf32>"
 SUM = """({
       ^bb0(%a: tensor<f32>, %b: tensor<f32>):

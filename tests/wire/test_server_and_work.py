@@ -54,6 +54,7 @@ def coin(often, rarely, x):
     return branches.switch(jnp.int32(0), [often, rarely], x, shares=(0.75, 0.25))
 
 
+@pytest.mark.release_except("simulate-3")
 @pytest.mark.parametrize(
     ("place", "shape"),
     [("simulate", 1), ("simulate", 3), ("pmap", 2), ("devices", (2, 4))],
@@ -128,6 +129,7 @@ DOWNLINKS = {  # (gradient, state) -> (estimate, state)
 }
 
 
+@pytest.mark.release_except("in a period")
 @pytest.mark.parametrize("case", DOWNLINKS)
 def test_the_payload_replaces_the_means_that_only_the_server_needs(own, case):
     step, due = DOWNLINKS[case]
@@ -205,6 +207,7 @@ def test_a_gradient_behind_a_coin_without_shares_is_unknown(own):
         assert own(work_facts, step) == (None, None, 1)
 
 
+@pytest.mark.release_except("local_sgd(local_steps=4, warmup_steps=40)-1-0.4")
 @pytest.mark.parametrize(
     ("algorithm", "batches", "rounds"),
     [

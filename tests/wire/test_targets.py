@@ -11,6 +11,8 @@ from wire_programs import ELSEWHERE, WORKERS, D, lower, lower_here, path_of
 
 from bagua_jax import planning, wire
 
+pytestmark = pytest.mark.quick
+
 F32 = 4 * D
 
 # The intended (messages, bytes) per worker of each program with n workers, computed by
@@ -79,6 +81,7 @@ def check(comparison, target, name, n):
     )
 
 
+@pytest.mark.release_except("four_gathers")
 @pytest.mark.parametrize("name", [k for k in INTENDED if k != "two_levels"])
 def test_compare_finds_the_expected_compiler_changes_on_the_local_cpu(name):
     lowered = lower_here(program(name))
@@ -93,6 +96,7 @@ def test_compare_finds_the_expected_compiler_changes_on_the_local_cpu(name):
     )
 
 
+@pytest.mark.release_except("8:h100-overlapped")
 @pytest.mark.parametrize("cluster, name", ELSEWHERE_ROWS)
 def test_compare_finds_the_expected_changes_in_stored_gpu_and_tpu_programs(
     cluster, name
@@ -102,6 +106,7 @@ def test_compare_finds_the_expected_changes_in_stored_gpu_and_tpu_programs(
     check(comparison, cluster, name, n)
 
 
+@pytest.mark.release_except("v5e:2x2-shift_bf16_as_f32")
 @pytest.mark.parametrize("cluster, name", ELSEWHERE_ROWS)
 def test_unchanged_collectives_keep_names_groups_and_weights(cluster, name):
     fn, n = program(name), WORKERS[cluster]
@@ -144,6 +149,7 @@ def test_intra_and_inter_node_bytes_are_counted_in_a_program_for_128_gpus():
     assert counted.bytes_inside(nodes) == 2 * F32 * 7 / 8
 
 
+@pytest.mark.release
 @pytest.mark.plan
 @pytest.mark.parametrize(
     "cluster, plugin", [("8:h100", "jax_cuda13_plugin"), ("v5e:2x2", "libtpu")]

@@ -15,6 +15,8 @@ from bagua_jax.experiments.runs._training.links import link_facts
 from bagua_jax.primitives import _two_workers
 from bagua_jax.wire._links import Links, count_links
 
+pytestmark = pytest.mark.quick
+
 D = 4800
 DENSE = 4 * D
 AXIS = "workers"
@@ -49,6 +51,7 @@ def median(x):
     return primitives.gather_rows(jnp.median(rows, 0).astype(jnp.float16), **ON)
 
 
+@pytest.mark.release_except("2")
 @pytest.mark.parametrize("n", [1, 2, 3, 8, 200])
 def test_each_primitive_counts_as_in_the_papers(n):
     codes = D + 8 * n  # a range for each part
@@ -120,7 +123,7 @@ def test_what_cannot_be_counted_is_unknown_and_names_a_cure():
     assert many[:2] == (DENSE / 4, None) and "gather_mean" in many.reason
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.release_except("decentralized-topology=static_exponential")
 @pytest.mark.filterwarnings("ignore:.*nothing is compressed")
 @pytest.mark.parametrize("row", ROWS, ids=ids(ROWS))
 def test_both_links_of_every_algorithm_are_known(row):

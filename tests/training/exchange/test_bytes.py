@@ -153,6 +153,7 @@ CASES = {  # the loss, its parameters, and the warning with 8 bits
 }
 
 
+@pytest.mark.release_except("codec-two gradients of one sum")
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize("kind", ["algorithm", "codec"])
 def test_8_bits_save_or_warn_and_the_exact_mean_adds_nothing(name, kind):
@@ -188,6 +189,7 @@ def test_a_slice_taken_outside_of_the_loss_is_compressed():
     assert sent(cured) < 0.26 * 3 * W.nbytes < 0.5 * sent(whole)
 
 
+@pytest.mark.release
 def test_an_algorithm_that_is_no_mean_gets_all_gradients():
     params = {"w": W, "table": draw(2, 2048, 64)}
     workers, exchange = Workers.simulate(4, "data"), adasum(axis_name="data")
@@ -248,6 +250,7 @@ def test_a_gain_that_is_broadcast_to_the_rows_causes_no_warning():
     assert sent(small) < 0.35 * sent(plain)
 
 
+@pytest.mark.release_except("True-AxisType.Explicit")
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 @pytest.mark.parametrize("is_named", [False, True])
 def test_a_batch_in_the_differentiated_tree_stays_on_its_workers(kind, is_named):

@@ -45,6 +45,7 @@ def rounded(vector, block=128):
     return (low + np.rint((rows - low) / step) * step).reshape(np.shape(vector))
 
 
+@pytest.mark.release_except("8-replicated")
 @pytest.mark.parametrize("is_sharded", [False, True], ids=["replicated", "sharded"])
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 def test_each_part_is_rounded_once_and_replicated_sums_once_more(n, is_sharded):
@@ -110,6 +111,7 @@ SHARDED = {
 }
 
 
+@pytest.mark.release_except("auto_axes")
 @pytest.mark.parametrize("name", SHARDED)
 def test_fsdp_sends_a_fifth_and_differentiates_at_the_rounded_weights(name):
     loss_fn, kind = SHARDED[name]
@@ -169,6 +171,7 @@ def test_sharded_gradients_of_micro_batches_stay_sharded():
 BOTH = ("node", "local")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("axes", [None, BOTH, BOTH[::-1], "node", "local"], ids=str)
 def test_in_a_hierarchy_only_the_hop_between_nodes_is_compressed(axes):
     mesh = mesh_of(node=2, local=4)
@@ -194,6 +197,7 @@ def test_in_a_hierarchy_only_the_hop_between_nodes_is_compressed(axes):
     assert sum(c.weight * c.bytes_sent for c in codes) < 0.54 * bfloat16
 
 
+@pytest.mark.release
 def test_one_axis_that_spans_nodes_is_split():
     mesh = mesh_of(data=8)
     args = put(mesh, LAYERS, FSDP), put(mesh, X, P("data"))
@@ -259,6 +263,7 @@ MESHES = {  # the mesh, the workers on it, the spec of the batch and that of `up
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", MESHES)
 def test_other_axes_of_the_mesh_keep_their_shards(name):
     sizes, axes, spec = MESHES[name]
@@ -290,6 +295,7 @@ def test_other_axes_of_the_mesh_keep_their_shards(name):
 ARGUMENTS = {"topk": (0.25,), "randk": (0.25,), "cast": ("bfloat16",), "qsgd": (127,)}
 
 
+@pytest.mark.release_except("natural_dithering")
 @pytest.mark.parametrize("name", compressors.REGISTRY)
 def test_every_stateless_compressor_goes_through(name):
     codec = compressors.REGISTRY[name](*ARGUMENTS.get(name, ()))
@@ -323,6 +329,7 @@ def test_stochastic_rounding_is_unbiased_over_steps():
     assert np.std(np.mean(errors, 0)) < 1.2 * np.std(errors) / 8
 
 
+@pytest.mark.release_except("exchange0-Pass shardings=")
 @pytest.mark.parametrize(
     ("exchange", "cure"),
     [(CODEC, "Pass shardings="), (bytegrad(axis_name="data"), "A compressor follows")],

@@ -52,6 +52,7 @@ def step_of(take):
     return lambda p, x: optax.apply_updates(p, updates_of(take)(p, x))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 def test_a_compressor_neither_computes_nor_sends_frozen_gradients(n):
     mesh = mesh_of(data=n)
@@ -67,6 +68,7 @@ def test_a_compressor_neither_computes_nor_sends_frozen_gradients(n):
         np.testing.assert_array_equal(found[name], -whole[name])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("platform", "kind", "spec"),
     [
@@ -119,6 +121,7 @@ def twice(x):
     return jnp.stack([x, -x])
 
 
+@pytest.mark.release_except("in_vmap")
 @pytest.mark.parametrize("wrap", [in_scan, in_vmap])
 def test_a_step_may_be_scanned_or_mapped(wrap):
     mesh = mesh_of(data=4)
@@ -132,6 +135,7 @@ def test_a_step_may_be_scanned_or_mapped(wrap):
         jax.jit(wrap(step_of(take(exchange=bytegrad(axis_name="data"))))).lower(*args)
 
 
+@pytest.mark.release_except("blocks")
 @pytest.mark.parametrize(
     "exchange",
     [
@@ -176,6 +180,7 @@ def test_there_is_no_warning_if_nothing_is_sent_in_vain():
     assert sent(loop) > 2 * 1.5 * 96 * 96
 
 
+@pytest.mark.release
 def test_a_compressor_inside_the_workers_of_local_training():
     mesh = mesh_of(island=2, data=2)
     args = put(mesh, LAYER), put(mesh, X, P(("island", "data")))
@@ -193,6 +198,7 @@ def test_a_compressor_inside_the_workers_of_local_training():
     assert count(single) == count(stopped(single))
 
 
+@pytest.mark.release_except("most")
 @pytest.mark.parametrize("frozen", ["w", "a"], ids=["most", "half"])
 def test_a_chain_and_audit_name_frozen_parameters_and_the_cure_works(frozen):
     mesh = mesh_of(data=4)

@@ -32,6 +32,7 @@ CODEC, EXACT = blockwise(8, 128, keep_zero=True), gradient_allreduce(axis_name="
 X = draw(4, 16, 64)
 
 
+@pytest.mark.release_except("('data', 'model')")
 @pytest.mark.parametrize("rows", [("data", "model"), ("model", "data")], ids=str)
 def test_operands_whose_rows_are_sharded_in_two_ways_are_paired(rows):
     def loss_fn(p, x):
@@ -65,6 +66,7 @@ def test_a_psum_in_groups_is_no_sum_over_the_workers():
     assert distance(found, jax.grad(lambda p: 4 * mse(p, X))(DENSE)) < 1e-5
 
 
+@pytest.mark.release_except("product")
 @pytest.mark.parametrize(
     "scaled", [jnp.multiply, bagua_jax.scale_gradient], ids=["product", "gradient"]
 )
@@ -95,6 +97,7 @@ def test_the_weight_of_one_term_is_no_loss_scale():
     assert jax.eval_shape(take, DENSE, X, 0.5)[1].keys() == state.keys()
 
 
+@pytest.mark.release_except("True")
 @pytest.mark.parametrize("is_scanned", [False, True])
 def test_a_weight_without_a_compressor_stays_exact(is_scanned):
     def layer(_, p):
@@ -119,6 +122,7 @@ def test_a_weight_without_a_compressor_stays_exact(is_scanned):
         jax.eval_shape(take(gather_weights={"router": CODEC}), *args)
 
 
+@pytest.mark.release_except("codec")
 @pytest.mark.parametrize("exchange", [EXACT, identity()], ids=["algorithm", "codec"])
 def test_nodes_work_under_set_mesh(exchange):
     mesh = mesh_of(data=4)
@@ -147,6 +151,7 @@ def test_grad_returns_what_jax_grad_returns():
     assert distance(jax.tree.map(lambda g: g.mean(0), each), right[0]["w"]) < 1e-5
 
 
+@pytest.mark.release_except("names0")
 @pytest.mark.parametrize(
     "names", [("query", "key"), ("q_proj", "k_proj"), ("qkv", "o")]
 )
@@ -169,6 +174,7 @@ def checked_layers(ws, x):
     return jnp.mean(lax.scan(layer, x, ws)[0] ** 2)
 
 
+@pytest.mark.release_except("codec")
 @pytest.mark.parametrize("exchange", [EXACT, identity()], ids=["algorithm", "codec"])
 def test_the_checks_of_a_loss_are_raised(exchange):
     mesh, ws = mesh_of(data=2), draw(0, 3, 64, 64)
@@ -214,6 +220,7 @@ WAVES["complex"] /= 2
 parts_of = functools.partial(jax.tree.map, lambda x: np.stack([x.real, x.imag]))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["algorithm", "codec", "fsdp"])
 def test_complex_gradients_are_compressed(name):
     mesh, specs = mesh_of(data=4), P(None, "data") if name == "fsdp" else P()

@@ -26,6 +26,8 @@ from bagua_jax import Workers, planning, wire
 from bagua_jax.compressors import identity
 from bagua_jax.planning import _steps
 
+pytestmark = pytest.mark.quick
+
 X = draw(4, 64, 64)
 
 
@@ -75,11 +77,11 @@ OTHERS = {
 LOSSES = SHARDED | {name: (f, AxisType.Auto) for name, f in OTHERS.items()}
 
 
+@pytest.mark.release_except("no remat-6")
 @pytest.mark.parametrize(
     ("name", "layers"),
     [*((name, 6) for name in LOSSES), ("remat", 1), ("remat", 2), ("remat", 3)],
 )
-@pytest.mark.sampled(5)
 def test_numbers_and_bytes_are_those_of_the_program_for_cpus(name, layers):
     (loss_fn, kind), params = LOSSES[name], jax.tree.map(lambda w: w[:layers], LAYERS)
     mesh = mesh_of(kind, data=4)
@@ -113,6 +115,7 @@ WAITING = {  # the loss, the type of the axis, the weights' specs, and further o
 }
 
 
+@pytest.mark.release_except("one hop")
 @pytest.mark.parametrize("name", WAITING)
 def test_messages_that_wait_for_products_give_the_right_gradients(name):
     loss_fn, kind, specs, options = WAITING[name]
@@ -191,6 +194,7 @@ STACKS = {  # layers that keep or fetch values of unusual types
 }
 
 
+@pytest.mark.release_except("int8")
 @pytest.mark.parametrize("name", STACKS)
 def test_a_rotated_loop_keeps_values_of_any_type(name):
     loss_fn = lambda *args: jnp.sum(STACKS[name](*args) ** 2)  # noqa: E731
@@ -252,9 +256,9 @@ SCHEDULES = {  # the loss, the cluster, the axes that shard weights, width and d
 }
 
 
+@pytest.mark.release
 @pytest.mark.plan
 @pytest.mark.parametrize("name", SCHEDULES)
-@pytest.mark.sampled(3)
 def test_products_run_between_the_start_and_the_end_of_messages(name):
     pytest.importorskip("jax_cuda13_plugin", reason="needs bagua-jax[plan-gpu]")
     loss_fn, cluster, axes, width, depth = SCHEDULES[name]

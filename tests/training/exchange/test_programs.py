@@ -226,6 +226,7 @@ CASES = {  # the loss, its parameters, its batch, the batch's specs, and options
 }
 
 
+@pytest.mark.release_except("tied embedding")
 @pytest.mark.parametrize("name", CASES)
 def test_the_exact_mean_is_the_gradient_and_8_bits_send_a_quarter(name):
     function, params, batch, spec, options = CASES[name]
@@ -264,6 +265,7 @@ def test_weights_of_ragged_dot_are_compressed_outside_of_shard_map():
     assert sent(exact) - sent(small) > 0.74 * 1.5 * params.nbytes
 
 
+@pytest.mark.release_except("AxisType.Explicit")
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 def test_the_workers_axis_may_be_the_second_of_a_dimension(kind):
     mesh, spec = mesh_of(kind, data=2, fsdp=2), P(("fsdp", "data"))
@@ -286,6 +288,7 @@ def test_the_workers_axis_may_be_the_second_of_a_dimension(kind):
             assert sent(compile_step(take, *args)) < share * sent(plain)
 
 
+@pytest.mark.release_except("codec-AxisType.Auto")
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 @pytest.mark.parametrize("exchange", [EXACT, identity()], ids=["algorithm", "codec"])
 def test_the_exact_mean_sends_no_more_if_a_workers_devices_divide_rows(kind, exchange):
@@ -404,6 +407,7 @@ def clip_by_norm(p, x):
     return loss, jax.tree.map(lambda g: g / norm, grads)
 
 
+@pytest.mark.release_except("* 131,072-0.63")
 @pytest.mark.parametrize(
     ("grad_fn", "named", "share"),
     [
@@ -439,6 +443,7 @@ def test_a_dispatch_of_all_rows_is_named_by_its_line_with_a_cure():
     assert sent(small) < 0.26 * 1.5 * sum(x.nbytes for x in DENSE.values())
 
 
+@pytest.mark.release_except("codec")
 @pytest.mark.parametrize("exchange", [EXACT, identity()], ids=["algorithm", "codec"])
 def test_float16_does_not_overflow_by_the_number_of_workers(exchange):
     table, tokens = jnp.zeros((32, 4), jnp.float16), jnp.arange(32)
@@ -450,6 +455,7 @@ def test_float16_does_not_overflow_by_the_number_of_workers(exchange):
     assert grad.dtype == jnp.float16 and (grad == 2.0**14).all()
 
 
+@pytest.mark.release_except("algorithm")
 @pytest.mark.parametrize("exchange", [EXACT, identity()], ids=["algorithm", "codec"])
 def test_bfloat16_gradients_of_float32_parameters_travel_as_bfloat16(exchange):
     def loss_fn(p, x):

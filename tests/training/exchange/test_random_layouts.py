@@ -226,8 +226,8 @@ def check(seed, is_counted, platform="cpu"):
     assert far[2] <= 0.35 * far[0] or warned, described
 
 
+@pytest.mark.release_except("0", "1")
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.sampled(24)
 def test_the_exact_mean_is_right_and_8_bits_save_or_warn(seed):
     check(seed, is_counted=True)
 
@@ -236,7 +236,7 @@ def test_terms_that_are_added_get_one_sharding_inside_a_worker():
     check(27, is_counted=False)
 
 
+@pytest.mark.release_except("100")
 @pytest.mark.parametrize("seed", [100 + seed for seed in SEEDS])
-@pytest.mark.sampled(24)
 def test_the_program_for_accelerators_has_the_same_numbers(seed):
     check(seed, is_counted=False, platform="cuda")

@@ -42,6 +42,7 @@ def make(name):
     return alg.REGISTRY[name].factory(**row.options, axis_name="data")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", [k for k in GRADIENT_SIDE if k in FIRST_ROWS])
 def test_an_algorithm_gives_what_it_gives_in_a_program_of_one_worker(name):
     workers, exchange = Workers.simulate(4, "data"), make(name)
@@ -68,6 +69,7 @@ def test_an_algorithm_gives_what_it_gives_in_a_program_of_one_worker(name):
     assert distance(found, jax.tree.map(lambda g: g[0], expected)) < 2e-3
 
 
+@pytest.mark.release_except("exact_diffusion")
 @pytest.mark.parametrize("name", [k for k in FIRST_ROWS if k not in GRADIENT_SIDE])
 def test_other_algorithms_are_refused_with_their_door(name):
     is_optimizer = alg.REGISTRY[name].placement == "optimizer"
@@ -77,6 +79,7 @@ def test_other_algorithms_are_refused_with_their_door(name):
         jax.eval_shape(take, DENSE, BATCHES[0])
 
 
+@pytest.mark.release_except("feedback-AxisType.Explicit")
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 @pytest.mark.parametrize(
     "exchange",
@@ -95,6 +98,7 @@ def test_state_is_sharded_costs_no_bytes_and_resumes_bit_for_bit(exchange, kind)
     assert distance(step(params, restored, xs[1]), step(params, state, xs[1])) == 0
 
 
+@pytest.mark.release_except("old3-new3")
 @pytest.mark.parametrize(("old", "new"), [(4, 3), (2, 8), (4, 1), ((2, 2), (3, 2))])
 def test_on_other_workers_no_error_is_lost(old, new):
     """The sum of all gradients is that of the exact ones, minus the errors."""
@@ -162,6 +166,7 @@ def test_replicated_state_is_named():
         threaded(workers, FEEDBACK).lower(*args)
 
 
+@pytest.mark.release
 def test_nnx_differentiates_a_filter_and_keeps_what_the_loss_changes():
     nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
     mesh = mesh_of(data=4)
@@ -217,6 +222,7 @@ def test_equinox_modules_keep_their_settings():
     assert distance(grads, right) < 0.06 and new.keys() == state.keys()
 
 
+@pytest.mark.release_except("devices")
 @pytest.mark.parametrize("where", ["simulated", "devices"])
 def test_the_call_works_without_jit_and_for_several_arguments(where):
     mesh = mesh_of(data=4)

@@ -52,14 +52,14 @@ def chained(algorithm, shape=(4,), axes=("data",)):
     return jax.jit(worker)(np.repeat(rows[:, None], shape[1], 1) if shape[1:] else rows)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.release_except("eager_diloco-local_steps=3")
 @pytest.mark.parametrize("row", WEIGHT_SIDE, ids=ids(WEIGHT_SIDE))
 def test_a_weight_side_algorithm_equals_its_chain(row):
     step = wrap(train_step, make_mesh((4, 1)), row.make("data"), batch_axes=0)
     assert distance(run(step)["each"], chained(row.make("data"))) < 1e-5
 
 
-@pytest.mark.sampled(9)
+@pytest.mark.release_except("scaffold-local_steps=3")
 @pytest.mark.parametrize("row", WEIGHT_SIDE, ids=ids(WEIGHT_SIDE))
 def test_a_hierarchical_algorithm_keeps_the_devices_of_a_node_equal(row):
     workers = Workers.devices((4, 2))
@@ -72,7 +72,7 @@ def test_a_hierarchical_algorithm_keeps_the_devices_of_a_node_equal(row):
         assert distance(found, jax.tree.map(lambda x, k=device: x[:, k], right)) < 1e-5
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.release_except("hierarchical_averaging-periods={2: 2, 4: None}")
 @pytest.mark.parametrize("row", WEIGHT_SIDE, ids=ids(WEIGHT_SIDE))
 def test_a_weight_side_algorithm_accepts_sharded_and_replicated_leaves(row):
     mesh = make_mesh((4, 2))

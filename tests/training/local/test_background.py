@@ -78,7 +78,7 @@ def waits(plan):
     return plan.exchange and any(x.reads == DEVICE for x in plan.exchange.targets)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.release_except("local_sgd-local_steps=4-warmup_steps=3")
 @pytest.mark.parametrize("row", WEIGHT_SIDE, ids=ids(WEIGHT_SIDE))
 def test_a_weight_side_algorithm_has_the_same_numbers_in_the_background(row):
     first = {"params": {"w": draw(16, 8), "b": draw(8)}}
@@ -87,7 +87,7 @@ def test_a_weight_side_algorithm_has_the_same_numbers_in_the_background(row):
     assert both(row.make("data"), first=first)[1] < limit
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.release_except("3")
 @pytest.mark.parametrize("n", [1, 2, 3])
 def test_a_whole_trainer_equals_the_loop_over_workers(n):
     step = wrap(PLAIN, make_mesh((n, 1)), diloco(), background=True)
@@ -104,6 +104,7 @@ DELAYED = {
 }
 
 
+@pytest.mark.release_except("eager")
 @pytest.mark.parametrize("name", DELAYED)
 def test_a_delayed_algorithm_never_needs_a_message_in_the_step_that_sends_it(name):
     step, difference = both(DELAYED[name], (2, 1))
@@ -112,6 +113,7 @@ def test_a_delayed_algorithm_never_needs_a_message_in_the_step_that_sends_it(nam
     assert any(plan.sends for plan in plans) and not any(map(waits, plans))
 
 
+@pytest.mark.release_except("layers")
 @pytest.mark.parametrize(
     "options", [{}, {"layers": "layers"}], ids=["leaves", "layers"]
 )
@@ -136,7 +138,7 @@ def test_the_devices_hold_the_users_state_and_one_fragment(options):
             )
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.release_except("AxisType.Explicit")
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 def test_workers_of_several_devices_send_their_shards(kind):
     mesh = make_mesh((2, 2), kind=kind)
@@ -153,7 +155,7 @@ def test_workers_of_several_devices_send_their_shards(kind):
     assert step.abstract()["exchange"].anchor["w"].sharding.spec == P("data", "fsdp")
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.release_except("False")
 @pytest.mark.parametrize("has_master", [False, True])
 def test_bfloat16_parameters_keep_their_small_moves(has_master):
     def with_master(state, x):
@@ -176,6 +178,7 @@ def test_bfloat16_parameters_keep_their_small_moves(has_master):
     assert distance(*exact) < 1e-5
 
 
+@pytest.mark.release
 def test_a_state_of_any_step_resumes_in_both_modes_and_on_fewer_workers():
     algorithm = streaming(compressors.blockwise(8, keep_zero=True))
     step, usual = make(algorithm, background=True), make(algorithm)
@@ -211,7 +214,7 @@ def test_orbax_saves_a_state_in_mid_flight(tmp_path):
     assert distance(run(step, restored, ROWS[2:]), run(step, state, ROWS[2:])) == 0
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.release_except("False")
 @pytest.mark.parametrize("donate", [True, False])
 @pytest.mark.filterwarnings("ignore:replace. weights were edited")  # on purpose
 def test_average_and_replace_are_safe_at_any_step(donate):
@@ -282,6 +285,7 @@ def test_a_failure_in_the_background_is_raised_by_a_step_with_its_cause():
         run(step)
 
 
+@pytest.mark.release
 def test_a_slow_exchange_is_reported_once_and_changes_no_number(monkeypatch):
     # On a busy machine, compiling alone takes ten times as long as the waits.
     monkeypatch.setattr(waiting, "_LARGEST_SHARE", 0.0)
@@ -307,6 +311,7 @@ def test_a_slow_exchange_is_reported_once_and_changes_no_number(monkeypatch):
 # --- steps that guard themselves ---
 
 
+@pytest.mark.release_except("where2-True")
 @pytest.mark.parametrize(
     ("where", "background"), [(4, False), ((4, 1), False), ((4, 1), True)]
 )

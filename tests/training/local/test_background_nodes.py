@@ -93,6 +93,7 @@ def crossed(monkeypatch):
     return found
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("shape", [(2, 4), (2, 3), (3, 2), (1, 8), (2, 1)])
 def test_a_parameter_crosses_once_in_a_round_and_is_held_once(shape, crossed):
     step = make(streaming(CODES, layers="layers"), shape)
@@ -135,7 +136,7 @@ def test_a_download_waits_in_another_thread(crossed, monkeypatch, capfd, n, fail
     assert ("ZeroDivisionError" in capfd.readouterr().err) == fails
 
 
-@pytest.mark.sampled(9)
+@pytest.mark.release_except("edit-local_steps=3-bucket_bytes=4")
 @pytest.mark.parametrize("row", WEIGHT_SIDE, ids=ids(WEIGHT_SIDE))
 def test_a_node_has_the_numbers_that_it_has_without_the_background(row):
     """A compressor sees other vectors, so it is compared with nodes of one device."""
@@ -159,6 +160,7 @@ def test_eager_diloco_takes_a_node_for_one_worker():
     assert distance(found["each"], right["each"]) < 1e-5
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 def test_shards_of_a_third_axis_are_divided_further(kind):
     mesh = make_mesh((2, 2, 2), (*AXES, "model"), kind)
@@ -184,6 +186,7 @@ def test_shards_of_a_third_axis_are_divided_further(kind):
     assert bytes_of_a_host(found, 2) < 8.5
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("options", [{}, {"staleness": 0}], ids=["late", "at once"])
 def test_bfloat16_parameters_keep_their_small_moves(options):
     first = optax.tree.cast(jax.device_put(FIRST), "bfloat16")
@@ -193,6 +196,7 @@ def test_bfloat16_parameters_keep_their_small_moves(options):
     assert distance(*exact) < 1e-5
 
 
+@pytest.mark.release
 def test_a_state_of_either_form_goes_on_in_either_mode_with_its_numbers(tmp_path):
     """The form of ``background=False`` is also that of the background in 0.5."""
     orbax = pytest.importorskip("orbax.checkpoint", exc_type=ImportError)
@@ -237,6 +241,7 @@ def test_the_cure_of_the_warning_gives_the_new_form():
     assert bytes_of_a_host(lean(state, ROWS[0]), 2) < 8.5
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("nodes, background", [(3, True), (3, False), (4, True)])
 def test_resize_changes_the_number_of_nodes_from_either_form(nodes, background):
     """Four rows of nodes must not be taken for those of two nodes' devices."""
@@ -294,6 +299,7 @@ for devices, first, parts in (
 """
 
 
+@pytest.mark.release
 def test_nodes_in_two_processes_between_two_backends():
     run_two(["-c", IN_PROCESSES], os.path.dirname(__file__), devices=2)
 
@@ -312,6 +318,7 @@ with orbax.StandardCheckpointer() as saver:
 """
 
 
+@pytest.mark.release
 def test_orbax_restores_either_form_in_two_processes(tmp_path):
     pytest.importorskip("orbax.checkpoint", exc_type=ImportError)
     program = IN_PROCESSES.partition("# A process for each")[0] + WITH_ORBAX

@@ -241,16 +241,18 @@ def test_steps_run_while_a_message_is_under_way(tmp_path):
     run_two(["-c", START + OVERLAP], tmp_path, devices=1)
 
 
+@pytest.mark.release
 def test_nothing_between_steps_changes_a_number(tmp_path):
     pytest.importorskip("orbax.checkpoint", exc_type=ImportError)
     run_two(["-c", START + BETWEEN], tmp_path, devices=1)
 
 
+@pytest.mark.release
 def test_a_worker_that_is_late_for_the_first_exchange_only_delays(tmp_path):
     run_two(["-c", START + LATE], tmp_path, devices=1)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.release
 @pytest.mark.parametrize(
     "doings",
     ["error hang", "hang error", "exit hang", "end exit", "error end", "save save"],
@@ -262,14 +264,17 @@ def test_an_error_ends_both_processes_and_flushes_their_files(tmp_path, doings):
     assert [log.read_text() for log in tmp_path.glob("log?")] == [right] * 2
 
 
+@pytest.mark.release
 def test_a_state_from_mid_flight_resumes(tmp_path):
     run_two(["-c", START + RESUME], tmp_path, devices=2)
 
 
+@pytest.mark.release
 def test_a_stalled_link_makes_the_step_wait_and_changes_no_number(tmp_path):
     run_two(["-c", START + STALL], tmp_path, devices=1)
 
 
+@pytest.mark.release
 def test_a_killed_peer_is_raised_by_a_step(tmp_path):
     statuses = [1, -signal.SIGKILL]
     said = run_two(["-c", START + KILLED], tmp_path, devices=1, statuses=statuses)
@@ -277,6 +282,7 @@ def test_a_killed_peer_is_raised_by_a_step(tmp_path):
     assert "gloo" in said[0].lower()
 
 
+@pytest.mark.release
 def test_ctrl_c_in_one_process_ends_both(tmp_path):
     run_two(["-c", START + INTERRUPTED], tmp_path, devices=1, statuses=[1, 130])
 

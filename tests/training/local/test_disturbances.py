@@ -37,6 +37,7 @@ STREAMING = algorithms.streaming_diloco(
 )
 
 
+@pytest.mark.release_except("algorithm1-explicit-float32")
 @pytest.mark.parametrize(
     ("algorithm", "where", "dtype"),
     [
@@ -77,6 +78,7 @@ def test_a_pruned_weight_stays_at_zero(algorithm, where, dtype):
         np.testing.assert_array_equal(model != 0, keep)
 
 
+@pytest.mark.release_except("algorithm1-2")
 @pytest.mark.parametrize(("algorithm", "factor"), [(diloco(), 1), (AVERAGE, 2)])
 def test_an_edit_that_would_hold_anyway_leaves_the_algorithm_alone(algorithm, factor):
     step = wrap(descend, 2, algorithm)
@@ -315,6 +317,7 @@ def _reversed(state, folder):
     return state | {"each": collections.OrderedDict(fields)}
 
 
+@pytest.mark.release_except("_reversed")
 @pytest.mark.parametrize("copy", [_with_flax, _with_orbax, _reversed])
 def test_a_state_in_other_containers_is_matched_by_name(copy, tmp_path):
     def train_step(state, x):
@@ -348,6 +351,7 @@ def time_out():
     raise KeyboardInterrupt
 
 
+@pytest.mark.release_except("<lambda>-options2")
 @pytest.mark.parametrize(
     ("disturb", "options"),
     [
@@ -452,6 +456,7 @@ def test_a_layer_that_is_unfrozen_and_not_exchanged_is_named():
         run(step, step.replace(state, lambda s: s | {"trained": "base head"}), 1)
 
 
+@pytest.mark.release_except("module")
 @pytest.mark.parametrize("by", ["filter", "module"])
 def test_a_part_of_an_nnx_model_can_be_selected(by):
     nnx = needs("flax.nnx")

@@ -12,6 +12,8 @@ from local_steps import ROWS, descend, diloco, distance, draw, make_mesh, put, w
 
 from bagua_jax import Workers, algorithms, local_training
 
+pytestmark = pytest.mark.quick
+
 FIRST, X = {"params": jnp.ones(8)}, draw(12, 5, 8)
 HIERARCHY = Workers.on(make_mesh(), ROWS[0], joined=None)
 
@@ -118,6 +120,7 @@ def _step_of(loss):
     return lambda state, x: (state, jax.value_and_grad(loss)(state["params"], x))
 
 
+@pytest.mark.release_except("rows")
 @pytest.mark.parametrize("name", BUILT_IN)
 def test_a_built_in_global_batch_size_is_named_by_its_line(name):
     def init(size):
@@ -128,6 +131,7 @@ def test_a_built_in_global_batch_size_is_named_by_its_line(name):
     init(6)
 
 
+@pytest.mark.release_except("<lambda>6")
 @pytest.mark.parametrize(
     "loss",
     [
@@ -160,6 +164,7 @@ def adam_step(state, x):
     return state | new | {"unset": jnp.where(x.sum() == 1, jnp.nan, 0)}, x.sum()
 
 
+@pytest.mark.release_except("3")
 @pytest.mark.parametrize("where", [3, (3, 2)])
 def test_a_workers_nan_is_reported_and_reaches_nobody(where):
     step = wrap(adam_step, where if where == 3 else make_mesh(where), batch_axes=0)

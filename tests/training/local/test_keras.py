@@ -72,6 +72,7 @@ def loop(keras, epochs):
     return jax.tree.map(lambda a, b: (a + b) / 2, *weights), np.array(history)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("make", [Workers.simulate, Workers.devices])
 def test_fit_over_epochs_with_validation_and_callbacks_equals_the_loop(keras, make):
     model = make_model(keras)
@@ -88,6 +89,7 @@ def test_fit_over_epochs_with_validation_and_callbacks_equals_the_loop(keras, ma
     )
 
 
+@pytest.mark.release
 def test_fit_in_the_background_resumes_from_mid_flight(keras, tmp_path):
     def fitted(background, file=None):
         model = make_model(keras)
@@ -149,6 +151,7 @@ def test_fit_resumes_in_mid_round_from_its_own_files(keras, tmp_path):
         other.train_on_batch(X[:8], Y[:8])
 
 
+@pytest.mark.release_except("devices")
 @pytest.mark.filterwarnings("ignore:Explicitly requested dtype")
 @pytest.mark.parametrize("make", [Workers.simulate, Workers.devices])
 def test_integer_metrics_count_every_sample(keras, make):
@@ -167,6 +170,7 @@ def test_integer_metrics_count_every_sample(keras, make):
     np.testing.assert_array_equal(metric.total_cm, right + 5)
 
 
+@pytest.mark.release_except("orbax weights")
 @pytest.mark.filterwarnings("ignore:Sharding info not provided")
 @pytest.mark.parametrize("kind", ["orbax", "orbax weights", "shards"])
 def test_fit_resumes_from_every_format_of_keras(keras, tmp_path, kind):

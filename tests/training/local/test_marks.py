@@ -92,6 +92,7 @@ CASES = {
 }
 
 
+@pytest.mark.release_except("late predicate")
 @pytest.mark.parametrize("name", CASES)
 def test_a_leaf_is_stored_for_each_worker_if_and_only_if_it_can_differ(name):
     def train_step(state, x):
@@ -214,6 +215,7 @@ def noisy_step(state, x, given):
     return state | new, noise, again
 
 
+@pytest.mark.release_except("2")
 @pytest.mark.parametrize("where", [2, (2, 2)])
 def test_workers_draw_their_own_noise_from_any_kind_of_key(where):
     step = wrap(noisy_step, where if where == 2 else make_mesh(where), batch_axes=0)
@@ -238,6 +240,7 @@ def test_a_draw_that_stays_equal_is_named_by_its_line():
     assert all(np.all(x[0] != x[1]) for x in draws)
 
 
+@pytest.mark.release_except("2-equal")
 @pytest.mark.parametrize(("n", "noise"), [(2, "equal"), (1, "own")])
 def test_equal_noise_and_a_single_worker_draw_as_the_plain_step(n, noise):
     step = wrap(lambda s, x, key: (s, normal(key)), n, diloco(), noise=noise)

@@ -237,7 +237,7 @@ def random_layout(rng):
     return at, {name: spec(x) for name, x in PARAMS.items()}
 
 
-@pytest.mark.sampled(24)
+@pytest.mark.release_except("0", "1")
 @pytest.mark.filterwarnings("ignore:local_training.*each device holds")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_random_step_in_a_random_layout_equals_the_loop(seed):

@@ -34,6 +34,7 @@ def right(n):
     return reference(PLAIN, start(), BATCHES, n)
 
 
+@pytest.mark.release_except("8")
 @pytest.mark.parametrize("n", [1, 3, 8])
 def test_simulated_workers_equal_the_loop(n):
     state, metrics, _ = train(wrap(PLAIN, n), start())
@@ -42,6 +43,7 @@ def test_simulated_workers_equal_the_loop(n):
     assert metrics["loss"].shape == (n,)
 
 
+@pytest.mark.release_except("shape0")
 @pytest.mark.parametrize("shape", [(2, 2), (4, 1)])
 def test_devices_equal_the_loop_and_send_only_exchanges(shape):
     mesh = make_mesh(shape)
@@ -108,6 +110,7 @@ def _host_batches():
     return wrap(PLAIN, workers, batch_axes=0), start(), BATCHES, None
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "make",
     [
@@ -142,6 +145,7 @@ def linear(f, rate=1.0):
 FIRST = {"params": PARAMS["head"]}
 
 
+@pytest.mark.release_except("devices")
 @pytest.mark.parametrize("make", [Workers.simulate, Workers.devices])
 def test_a_node_is_one_worker_and_its_devices_share_the_exchange(make):
     workers = make((2, 4))
@@ -178,6 +182,7 @@ def test_a_mesh_with_explicit_axes():
     assert distance(state["each"], reference(linear(jnp.dot), FIRST, BATCHES, 2)) < 1e-5
 
 
+@pytest.mark.release_except("simulated")
 @pytest.mark.parametrize("kind", ["plain", "closure", "out_sharding", "simulated"])
 def test_explicit_axes_with_fewer_rows_in_a_worker_than_workers(kind):
     mesh, rows = make_mesh((4,), ("data",), AxisType.Explicit), BATCHES[:2, :8]
@@ -237,6 +242,7 @@ SHARDS = {
 }
 
 
+@pytest.mark.release_except("cond-False")
 @pytest.mark.parametrize("is_simulated", [False, True])
 @pytest.mark.parametrize("name", [*OPERATIONS, *SHARDS])
 def test_operations_stay_inside_a_worker(name, is_simulated):

@@ -40,6 +40,7 @@ def begin(shape, algorithm=None, **options):
     return step, step.init(first, put(BATCHES[0], mesh, ROWS))
 
 
+@pytest.mark.release
 def test_orbax_resumes_in_mid_round_bit_for_bit_and_on_other_meshes(tmp_path):
     ocp = pytest.importorskip("orbax.checkpoint", exc_type=ImportError)
     algorithm = diloco(compressor=compressors.blockwise(8, 16))
@@ -68,6 +69,7 @@ def _flax(state, like):
     return serialization.from_bytes(like, serialization.to_bytes(state))
 
 
+@pytest.mark.release_except("<lambda>1")
 @pytest.mark.parametrize(
     "copy",
     [
@@ -86,6 +88,7 @@ def test_other_formats_resume_bit_for_bit(copy):
     assert distance(train(step, restored)[0], train(step, state)[0]) == 0
 
 
+@pytest.mark.release_except("shapes0-float32")
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])
 @pytest.mark.parametrize("shapes", [(4, 3), ((4, 2), (2, 3))])
 def test_resizing_keeps_the_course_of_a_linear_problem(shapes, dtype):
@@ -125,6 +128,7 @@ def test_no_device_holds_more_than_its_shard_and_init_sends_nothing():
     assert shapes[0] == shapes[1]
 
 
+@pytest.mark.release_except("True")
 @pytest.mark.parametrize("donate", [True, False])
 def test_only_the_workers_state_is_donated(donate):
     mesh = make_mesh((2, 1))
@@ -155,6 +159,7 @@ def test_mean_metrics_have_ordinary_shapes_and_cost_an_all_reduce():
     assert mean.tolist() == 1.5 and bytes_between(step, state, rows)[0] == 4
 
 
+@pytest.mark.release_except("where2")
 @pytest.mark.parametrize("where", [2, (2, 1), (2, 2)])
 def test_mean_metrics_do_not_average_different_rows(where):
     def train_step(state, x):
@@ -216,6 +221,7 @@ def in_mid_round(request):
     return step, state, jax.device_get(state)
 
 
+@pytest.mark.release_except("in_mid_round1")
 def test_replace_changes_leaves_and_keeps_each_workers_others(in_mid_round):
     step, state, before = in_mid_round
     state = step.replace(state, lambda s: s | {"total": 0, "rate": 3 * s["rate"]})
@@ -224,6 +230,7 @@ def test_replace_changes_leaves_and_keeps_each_workers_others(in_mid_round):
     assert step(state, ROWS_OF_TWO)[0]["each"]["total"].tolist() == [6, 18]
 
 
+@pytest.mark.release_except("in_mid_round1")
 def test_an_edit_starts_the_algorithm_again_only_for_its_weights(in_mid_round):
     step, state, before = in_mid_round
     factors = {"a": 2.0, "b": 1.0}
@@ -238,6 +245,7 @@ def test_an_edit_starts_the_algorithm_again_only_for_its_weights(in_mid_round):
     assert new.count == old.count
 
 
+@pytest.mark.release_except("2")
 def test_a_restored_model_starts_the_algorithm_again(in_mid_round):
     step, state, before = in_mid_round
     state = step.replace(state, lambda s: s | {"params": s["params"] | {"a": 9.0}})
@@ -265,6 +273,7 @@ def test_changes_that_do_not_fit_are_refused(change, words):
         step.replace(state, change)
 
 
+@pytest.mark.release_except("bfloat16-where1")
 @pytest.mark.parametrize("where", [4, (4, 1)])
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])
 def test_small_moves_of_narrow_parameters_add_up(where, dtype):

@@ -56,6 +56,7 @@ def outer_loop(steps, local_steps=3):
 SGD = with_master(optax.sgd(0.001))
 
 
+@pytest.mark.release_except("-bfloat16")
 @pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
 @pytest.mark.parametrize("tx", [SGD, optax.apply_if_finite(SGD, 9)], ids=["", "guard"])
 def test_master_weights_are_exchanged_without_rounding(tx, dtype):
@@ -79,6 +80,7 @@ def test_master_weights_are_exchanged_without_rounding(tx, dtype):
     )
 
 
+@pytest.mark.release_except("params")
 @pytest.mark.parametrize("selected", ["params", "master"])
 def test_a_cast_copy_follows_the_exchange_whichever_is_selected(selected):
     def train_step(state, x):
@@ -105,6 +107,7 @@ def fine_tune(state, x):
     return {"params": optax.tree.cast(master, "bfloat16"), "master": master, "ema": ema}
 
 
+@pytest.mark.release_except("simulated")
 @pytest.mark.parametrize("where", ["simulated", "mesh"])
 def test_frozen_master_weights_open_as_version_0_4_stored_them(where, tmp_path):
     serialization = pytest.importorskip("flax.serialization")
@@ -166,6 +169,7 @@ def test_parameters_that_are_overwritten_in_another_way_cause_a_warning():
     assert distance(state["each"]["params"][:, 0, 0], 6 + OPTIMA) == 0
 
 
+@pytest.mark.release_except("tx2-inf")
 @pytest.mark.parametrize(
     ("tx", "bad"),
     [
@@ -241,7 +245,7 @@ def test_an_outer_optimizer_clips_by_the_norm_of_the_whole_model():
     assert distance(found, [draw(4) + right[8], draw(8, 4) + right[:8]]) < 1e-5
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.release_except("edit")
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -306,6 +310,7 @@ def undoing_warnings(train_step, state):
     return ["undoes every exchange" in str(w.message) for w in said]
 
 
+@pytest.mark.release_except("fromage-0")
 @pytest.mark.parametrize("l2", [0, 1e-4])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_an_optimizer_that_would_undo_the_exchange_causes_a_warning(name, l2):
@@ -343,6 +348,7 @@ RULES = {flat_master: True, schedule_free: True}
 RULES |= {decayed_momentum: False, fista: False, heavy_ball: False}
 
 
+@pytest.mark.release_except("heavy_ball-0.0001-none")
 @pytest.mark.parametrize("guard", ["none", "where", "cond"])
 @pytest.mark.parametrize("l2", [0, 1e-4])
 @pytest.mark.parametrize("rule", RULES)

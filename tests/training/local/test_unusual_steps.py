@@ -15,6 +15,8 @@ import bagua_jax
 from bagua_jax import Workers
 from bagua_jax.algorithms import bytegrad
 
+pytestmark = pytest.mark.quick
+
 OPTIMA = np.float32([0, 1, 2, 5])
 
 
@@ -67,6 +69,9 @@ BODIES = {  # a loss, and whether it depends on the size of the shards
 }
 
 
+@pytest.mark.release_except(
+    "one column-1", "labels of some first rows-3", "local negatives-4"
+)
 @pytest.mark.parametrize("rows", [1, 3, 4])  # with 4, the batch has the weights' shape
 @pytest.mark.parametrize("name", BODIES)
 def test_smaller_shards_cause_a_warning_if_they_change_the_result(name, rows):
@@ -104,6 +109,7 @@ def test_on_an_axis_of_their_own_the_workers_keep_the_plain_shards():
     assert distance(losses, (((own + np.roll(own, 1, 1)) @ w) ** 2).mean((1, 2))) < 1e-5
 
 
+@pytest.mark.release_except("background")
 @pytest.mark.parametrize("where", ["simulated", "sharded", "background"])
 def test_complex_weights_are_exchanged_as_their_two_parts(where):
     def train(first, x):
@@ -172,6 +178,7 @@ def test_the_nodes_of_a_state_are_never_compared():
     assert distance(jax.jit(take)(first, OPTIMA)[0], 2 / 3) < 1e-5
 
 
+@pytest.mark.release_except("options0")
 @pytest.mark.parametrize("options", [{"not_finite": "report"}, {"background": True}])
 def test_a_transfer_guard_of_the_process_stops_no_step(options):
     mesh = make_mesh((2,), ("data",))

@@ -60,7 +60,8 @@ for attempt in 1 2 3; do
     while kill -0 $! 2> /dev/null; do wait $!; done
     wait $!; status=$?
     [ $status = 0 ] && rm -f "$BAGUA_JAX_JOURNAL" && break
-    [[ $status -le 2 && $assumed = RUNNING ]] && tell failed "has status $status" && break
+    [[ $status -le 2 && $assumed = RUNNING ]] &&
+        tell failed "has status $status" && break
     look
     echo "ended $status $state" >> "$BAGUA_JAX_JOURNAL"
     echo "job $job ($state): attempt $attempt has status $status; new steps: $progress"

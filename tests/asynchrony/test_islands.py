@@ -387,3 +387,11 @@ def test_peak_host_memory_is_below_three_times_the_model_size(tmp_path):
     np.testing.assert_array_equal(flat(late.params), flat(params))
     # The store keeps two saved states, of 24 arrays each.
     assert len(Folder(tmp_path).names("0/arrays")) == 2 * 24
+
+
+def test_the_outer_learning_rate_may_be_a_schedule(tmp_path):
+    options = {"outer_learning_rate": lambda k: 0.5**k, "outer_momentum": 0.0}
+    with Island(tmp_path, np.zeros(3, np.float32), local_steps=1, **options) as island:
+        for _ in range(3):
+            island.step(island.params + 1)
+        np.testing.assert_allclose(island.outer_params(), 1 + 0.5 + 0.25)

@@ -114,3 +114,13 @@ def test_adopt_is_allowed_only_before_the_first_step():
 def test_integer_leaves_are_refused():
     with pytest.raises(ValueError, match="Replica: every leaf must be floating"):
         Replica({"x": jnp.zeros(2, jnp.int32)})
+
+
+def test_a_step_does_not_wait_for_the_correction_of_a_failed_exchange(monkeypatch):
+    replica = Replica(jnp.zeros(1), staleness=1)
+    replica.send()
+    replica.step(lambda x: (x, None))
+    replica.fail(ConnectionError("the link is down"))
+    monkeypatch.setattr(replica._lock, "wait", lambda _: pytest.fail("it waits"))
+    with pytest.raises(ConnectionError, match="the link is down"):
+        replica.begin()

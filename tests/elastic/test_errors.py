@@ -2,13 +2,14 @@
 
 import socket
 import sys
+from unittest import mock
 
 import jax
 import pytest
 from jax.errors import JaxRuntimeError
 
 from bagua_jax import elastic
-from bagua_jax.elastic import _errors
+from bagua_jax.elastic import _errors, _membership, _supervisor
 
 pytestmark = pytest.mark.quick
 
@@ -60,3 +61,17 @@ def test_a_failed_callback_is_the_programs_error_while_all_connections_hold():
 def test_announced_work_needs_a_positive_time(seconds):
     with pytest.raises(ValueError, match="must be positive"):
         elastic.run(lambda world: world.busy(seconds).__enter__())
+
+
+@pytest.mark.parametrize("has_gpus", [False, True])
+def test_the_supervisor_notices_silence_before_jax_does(tmp_path, has_gpus):
+    limits = _membership.Limits()
+    host = mock.Mock(seats=["0"] * has_gpus)
+    membership = mock.Mock(limits=limits)
+    supervisor = _supervisor._Supervisor(
+        host, membership, tmp_path, print, None, "127.0.0.1"
+    )
+    with mock.patch.object(_supervisor, "_jax") as runtime:
+        supervisor.start_world(_membership.World(1, (), None, 1))
+    given = runtime.get_distributed_runtime_service.call_args.kwargs
+    assert given["heartbeat_timeout"] > limits.silence + limits.leave

@@ -7,7 +7,11 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from bagua_jax._internal.workarounds.products import matmul, transposed_matmul
+from bagua_jax._internal.workarounds.products import (
+    low_rank_product,
+    matmul,
+    transposed_matmul,
+)
 
 
 @pytest.mark.release_except("alone-16")
@@ -33,3 +37,12 @@ def test_products_are_in_full_precision():
         program = jax.make_jaxpr(product)(jnp.ones((64, 64)), jnp.ones((64, 2)))
         (dot,) = (e for e in program.eqns if e.primitive.name == "dot_general")
         assert set(dot.params["precision"]) == {jax.lax.Precision.HIGHEST}
+
+
+@pytest.mark.parametrize(("rank", "is_summed"), [(8, True), (9, False)])
+def test_gpus_add_outer_products_only_up_to_rank_8(rank, is_summed):
+    left, right = np.random.default_rng(0).standard_normal((2, 70, rank)).astype("f4")
+    product = jax.jit(low_rank_product)
+    np.testing.assert_allclose(product(left, right), left @ right.T, atol=1e-5)
+    program = product.trace(left, right).lower(lowering_platforms=("cuda",)).as_text()
+    assert ("dot_general" not in program) == is_summed

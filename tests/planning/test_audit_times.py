@@ -284,3 +284,15 @@ def test_a_gain_on_every_link_is_checked_on_a_fast_one(monkeypatch):
     monkeypatch.setattr(_audit, "predict", predict)
     times, _ = _audit._times(["plain", "new"], CLUSTER, planning.Constants(10 / 8))
     assert times.gain == 1.5 and times.pays_below < 400
+
+
+def test_the_fast_link_that_checks_a_gain_has_400_gbit(monkeypatch):
+    speeds = set()
+
+    def predict(name, cluster, links, flags):
+        speeds.add(gbit := 8 * links.nic_speed_gbps)
+        return Step(1 + (name == "plain"), 0.0, 0, flags, gbit, (), ()), None
+
+    monkeypatch.setattr(_audit, "predict", predict)
+    _audit._times(["plain", "new"], CLUSTER, planning.Constants(10 / 8))
+    assert speeds == {10, 400}

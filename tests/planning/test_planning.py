@@ -583,3 +583,11 @@ def test_errors_of_xla_are_reported(cuda, monkeypatch, tmp_path):
     with pytest.raises(planning.CompileError, match="no_such_flag"):
         compile_(options={"no_such_flag": "1"})
     assert not list(tmp_path.iterdir())
+
+
+def test_a_plan_divides_its_bytes_between_the_two_kinds_of_link():
+    """Half the links of a ring through two nodes of two GPUs stay inside a node."""
+    step = Workers.devices(4).spmd(deviation, in_specs=(WORKERS,))
+    counted = wire.count(step.lower(jnp.ones((4, 1000))).compile())
+    plan = planning.Plan(Cluster.parse("2x2:h100"), None, counted, None, None)
+    assert plan.bytes_inside == plan.bytes_between == 2 * 4000 * 3 / 4 / 2

@@ -193,3 +193,13 @@ def test_modes_agree_with_the_average_over_all_masks(common):
                 new.append((p * chance, step, h + alpha * sent))
         cases = new
     np.testing.assert_allclose(found, expected, rtol=1e-10)
+
+
+def test_the_rate_with_a_shared_mask_is_that_of_the_energies():
+    w = mixing.spectrum(topologies.ring(4)).eigenvalues
+    model = modes.low_precision_decentralized(w, 1.0, 0.3)
+    model = model._replace(message=Message(1.0, 1.5), common=True)
+    for each in model, modes.diana(4, 1.0, 0.3, message=model.message, common=True):
+        path = ModeMoments(each).energies(np.ones(4), np.zeros(4))
+        before, after = (x.total for x in itertools.islice(path, 200, 202))
+        assert ModeMoments(each).rate == pytest.approx(after / before, rel=1e-3)

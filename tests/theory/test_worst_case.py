@@ -807,3 +807,10 @@ def test_a_proof_holds_on_drawn_quadratics_and_along_real_runs(seed):
         values = np.array([proof(x, state, wavy, optimum, e) for x, state, e in path])
     assert (values > 0).all()
     assert (values[1:] <= found.rate**proof.period * values[:-1]).all()
+
+
+@pytest.mark.parametrize(("error", "is_definite"), [(0.04, True), (0.06, False)])
+def test_a_certificate_must_hold_for_all_matrices_within_its_errors(error, is_definite):
+    """The worst of them has the eigenvalue 0.1 - 2 * error."""
+    matrix = np.array([[1.0, 0.9], [0.9, 1.0]])
+    assert certificate._is_definite(matrix, np.full((2, 2), error)) == is_definite

@@ -184,3 +184,11 @@ def test_nnx_metrics_are_read_from_the_average_and_reset_by_replace(nnx):
     assert step.average(state)[1].compute()["loss"] == 3
     state = step(step.replace(state, lambda s: s[1].reset()), np.float32([7, 9]))
     assert step.average(state)[1].compute()["loss"] == 8
+
+
+def test_replace_refuses_a_module_although_it_can_be_called(nnx):
+    model = nnx.Linear(1, 1, rngs=nnx.Rngs(0))
+    step = wrap(lambda model, x: None, 2, params=nnx.Param)
+    state = step(model, np.float32([1, 3]))
+    with pytest.raises(TypeError, match="must be a function of a state, got Linear"):
+        step.replace(state, model)

@@ -320,3 +320,33 @@ def test_a_fingerprint_bears_rounding_but_no_other_value_or_order():
     assert not any(is_same(x, other) for other in (edited, x[::-1], x[1:]))
     huge = np.broadcast_to(np.arange(10**6)[:, None], (10**6, 10**5))
     assert is_same(huge, huge) and not is_same(huge, huge[::-1])
+
+
+SETTINGS = """
+import json, pathlib, time, optax
+BEGUN = time.time_ns()
+HERE = str(pathlib.Path.cwd())
+with open("gain.json") as file:
+    SETTINGS = json.load(file)
+
+def sgd(learning_rate: float):
+    return HERE and optax.sgd(learning_rate * SETTINGS["gain"])
+"""
+
+
+def test_a_setting_that_a_module_reads_at_import_is_named_if_it_differs(project):
+    def run(gain, *flags, **options):
+        Path("gain.json").write_text(json.dumps({"gain": gain}))
+        sys.modules.pop("gains", None)
+        optimizer = {"name": "gains:sgd", "learning_rate": 0.1}
+        return project.run(*flags, optimizer=optimizer, **options)
+
+    Path("gains.py").write_text(SETTINGS)
+    run(1.0)
+    Machine(project, random.Random()).move()
+    assert "warning" not in run(1.0)
+    assert "trained with another value of gains.SETTINGS." in run(0.5)
+    run(0.5, seed=1, stops=True)
+    assert "value of gains.SETTINGS differed after a restart" in run(2.0, seed=1)
+    with pytest.warns(UserWarning, match="differ in gains.SETTINGS"):
+        experiments.load("runs")

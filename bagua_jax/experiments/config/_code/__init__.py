@@ -11,7 +11,7 @@ from pathlib import Path
 from types import ModuleType
 
 from bagua_jax._internal.system.own_code import is_installed
-from bagua_jax.experiments.config._code import loaded, usage
+from bagua_jax.experiments.config._code import computed, loaded, usage
 from bagua_jax.experiments.config._code.source import Source, parse
 
 UNKNOWN = "unknown-"
@@ -73,6 +73,14 @@ def digests(names: Iterable[str]) -> dict[str, str]:
         elif digest := source.digest(used):
             result[source.path] = digest
     return dict(sorted(result.items()))
+
+
+def values(names: Iterable[str]) -> dict[str, str]:
+    """Digest the settings that the modules of some ``module:name`` have computed."""
+    names = [*names]
+    sources = modules(names)
+    roots = [name.replace(":", ".") for name in names]
+    return computed.digests(sources, usage.used_names(sources, roots))
 
 
 def modules(names: Iterable[str]) -> dict[str, Source]:

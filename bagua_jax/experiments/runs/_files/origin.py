@@ -24,6 +24,7 @@ class Origin:
         loading: the times between which the task was loaded, in seconds since 1970.
         mixed: what had changed when the run was continued all the same.
         warnings: sentences that go with its results.
+        values: digests of the settings that its modules computed, by name.
     """
 
     precision: dict[str, str]
@@ -32,6 +33,7 @@ class Origin:
     loading: tuple[float, float]
     mixed: str = ""
     warnings: tuple[str, ...] = ()
+    values: dict[str, str] = dataclasses.field(default_factory=dict)
 
 
 def read(folder: Path) -> Origin | None:

@@ -4,8 +4,9 @@ All commands ask here. There are two rules: no result of other code or data is r
 mixed in silence, and no progress is dropped unless something that matters has changed.
 
 Other code, files or precision, and an ancestor that was trained again, start a run
-again. Other arrays from the same code and files get a lasting warning instead: a task
-that shuffles without a seed would otherwise never finish a job that is requeued.
+again. Other arrays or computed settings from the same code and files get a lasting
+warning instead: a task that shuffles without a seed, or reads the clock, would
+otherwise never finish a job that is requeued.
 """
 
 import contextlib
@@ -92,7 +93,10 @@ def _twin(run: Run, load: Load) -> Run | None:
     """Find the same run under another label, or from before an edit that was undone."""
     for twin in twins.of(run):
         if twins.has_progress(twin.folder) and not changes(twin, load):
-            return twin if _has_same_data(twin, load(run.task)) else None
+            is_same = _has_same_data(twin, load(run.task))
+            begun = origin.read(twin.folder)
+            differs = begun and _other_values(begun, sources.values(run))
+            return twin if is_same and not differs else None
     return None
 
 
@@ -177,7 +181,8 @@ def record(run: Run, task: Task, data: Data, *, goes_on: bool = False) -> None:
         return
     files = sources.files_of(run, task)
     loading = files.since, time.time()
-    now = Origin(_precision(), fingerprint, sources.caches(files), loading)
+    caches = sources.caches(files)
+    now = Origin(_precision(), fingerprint, caches, loading, values=sources.values(run))
     if goes_on or twins.has_progress(run.folder):
         now, sentences = _continued(run, task, now)
     else:
@@ -208,9 +213,17 @@ def _continued(run: Run, task: Task, now: Origin) -> tuple[Origin, list[str]]:
         lasting = *begun.warnings, sentence
         begun = dataclasses.replace(begun, mixed=change, warnings=lasting)
     if _fingerprint.are_equal(begun.data, now.data):
-        return begun, []
+        names = "" if change else _other_values(begun, now.values)
+        return begun, [
+            f"the value of {names} differed after a restart."
+        ] if names else []
     cure = "--overwrite repeats the run." if change else _SEED
     return begun, [f"the task's data differed after a restart, {_LEAK}. {cure}"]
+
+
+def _other_values(begun: Origin, values: dict[str, str]) -> str:
+    """Name the computed settings that differ from those of a run."""
+    return ", ".join(k for k, x in begun.values.items() if values.get(k, x) != x)
 
 
 def _doubts_of_the_ancestor(run: Run, task: Task, now: Origin) -> Iterator[str]:
@@ -257,8 +270,14 @@ def check_finished(run: Run, task: Task, data: Data) -> None:
         if not changes(run, lambda name: task):
             warn(
                 f"{run.label}: the task now makes other data than this result is of. "
-                "If it shuffles or splits, give it a seed. --overwrite repeats the run."
+                "--overwrite repeats the run. If you have not changed the data, give "
+                "every shuffle and split a seed."
             )
+    elif names := _other_values(begun, sources.values(run)):
+        warn(
+            f"{run.label}: this result was trained with another value of {names}. "
+            "--overwrite repeats the run."
+        )
     _warn_of_unloaded_edits(run)
 
 
@@ -299,6 +318,10 @@ def _unlike(origins: Sequence[tuple[Result, Origin]]) -> Iterator[str]:
             label, first = firsts.setdefault(key, (run.label, begun))
             if not _fingerprint.are_equal(first.data, begun.data):
                 names = ["their data, although task and seed are equal"]
+        if not names:
+            key = run.task, run.algorithm.name, "values"
+            label, first = firsts.setdefault(key, (run.label, begun))
+            names = [*filter(None, [_other_values(first, begun.values)])]
         if names:
             who = " and ".join(sorted({label, run.label}))
             yield f"runs of {who} differ in {' and '.join(names)}."

@@ -92,6 +92,11 @@ def modules(settings: Any) -> dict[str, str]:
     return {k: x.path for k, x in _code.modules(_own_names(settings)).items()}
 
 
+def values(run: Run) -> Digests:
+    """Digest the settings that a run's modules computed when they were imported."""
+    return _code.values(_own_names(run.identity))
+
+
 def _own_names(settings: Any) -> list[str]:
     texts = dict.fromkeys(_texts(settings))
     return [text for text in texts if re.fullmatch(r"[\w.]+:\w+", text)]

@@ -21,6 +21,7 @@ from jax import lax
 from bagua_jax._internal import dither, precision, replication, state_fields
 from bagua_jax._internal.old_versions import added_fields
 from bagua_jax._internal.replication import AxisName
+from bagua_jax._internal.warning import warn
 
 is_used = True
 """Whether new states get remainders and residuals; see ``saving.use_remainders``."""
@@ -131,6 +132,13 @@ def _update_with_dither(
 
     x, new = step(state, _add(params, offsets(state)))
     count = _phase(new, roles.counter, count)
+    # A named tuple lacks remainders only if it has the form of an old version.
+    if count is None and not hasattr(state, "_fields"):
+        warn(
+            "weights.transform: small updates of 16-bit parameters can be lost, "
+            f"because the state, a {type(state).__name__}, has no step counter to "
+            "vary their rounding. Count the steps in it, or make it a NamedTuple."
+        )
 
     def near(p, x, offset):
         if not is_narrow(p) or is_narrow(x):

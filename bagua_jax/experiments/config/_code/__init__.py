@@ -11,7 +11,7 @@ from pathlib import Path
 from types import ModuleType
 
 from bagua_jax._internal.system.own_code import is_installed
-from bagua_jax.experiments.config._code import computed, loaded, usage
+from bagua_jax.experiments.config._code import loaded, usage
 from bagua_jax.experiments.config._code.source import Source, parse
 
 UNKNOWN = "unknown-"
@@ -77,6 +77,8 @@ def digests(names: Iterable[str]) -> dict[str, str]:
 
 def values(names: Iterable[str]) -> dict[str, str]:
     """Digest the settings that the modules of some ``module:name`` have computed."""
+    from bagua_jax.experiments.config._code import computed  # it imports JAX
+
     names = [*names]
     sources = modules(names)
     roots = [name.replace(":", ".") for name in names]

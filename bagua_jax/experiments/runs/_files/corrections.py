@@ -12,7 +12,7 @@ import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from bagua_jax._internal import warning
 from bagua_jax.experiments.config import (
@@ -23,7 +23,9 @@ from bagua_jax.experiments.config import (
     check_value,
 )
 from bagua_jax.experiments.runs._files import integrity
-from bagua_jax.processes import shard_files
+
+if TYPE_CHECKING:
+    from bagua_jax.processes.shard_files import Stored
 
 _Test = Callable[[Run], object]
 """Whether a fault may have touched a run; it can read the files in ``run.folder``."""
@@ -435,7 +437,9 @@ def _may_use(word: str, run: Run) -> bool:
     return word in f"{source}{run.algorithm.arguments}"
 
 
-def _saved_arrays(run: Run) -> dict[str, shard_files.Stored]:
+def _saved_arrays(run: Run) -> dict[str, "Stored"]:
+    from bagua_jax.processes import shard_files  # --help must not import JAX
+
     saved = max(run.folder.glob("checkpoints/*/*/0-of-*.npz"), default=None)
     try:
         return shard_files.find(saved.parent) if saved else {}

@@ -130,7 +130,7 @@ def test_contract_tests_cover_the_new_algorithm(copy):
     shown = python(
         copy,
         "pytest",
-        *("-q", "-p", "no:cacheprovider", "-k", "strided"),
+        *("-q", "--all", "-p", "no:cacheprovider", "-k", "strided"),
         "tests/algorithms/test_contracts.py",
         "tests/algorithms/test_equations.py",
         "tests/test_oracles.py",

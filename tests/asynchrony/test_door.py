@@ -22,8 +22,6 @@ from bagua_jax.processes import _connection_limit
 zmq = pytest.importorskip("zmq")
 from bagua_jax.processes._sockets import Server  # noqa: E402
 
-pytestmark = pytest.mark.quick
-
 ROOT = Path(__file__).parents[2]
 SECRET = bytes(range(32))
 LARGEST = 1 << 20

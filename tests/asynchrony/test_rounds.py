@@ -15,8 +15,6 @@ import bagua_jax
 from bagua_jax import virtual
 from bagua_jax.asynchrony import Replica, Rounds, make_exchange, read, replay, staleness
 
-pytestmark = pytest.mark.quick
-
 N = 2
 
 

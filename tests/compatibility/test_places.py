@@ -9,7 +9,6 @@ from bagua_jax import experiments
 from bagua_jax.experiments import cli
 
 pytestmark = [
-    pytest.mark.quick,
     pytest.mark.filterwarnings("ignore:.*began runs with:UserWarning"),
 ]
 

@@ -17,8 +17,6 @@ from nbclient import NotebookClient
 from bagua_jax.experiments import studies
 from bagua_jax.experiments.cli import main
 
-pytestmark = pytest.mark.quick
-
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "bagua_jax" / "experiments" / "studies" / "notebooks"
 ALL = (*studies.ORDER, *studies.FINDINGS)
@@ -84,6 +82,7 @@ def test_study_follows_the_notebook_conventions(name: str):
         assert len(cell.source.splitlines()) <= 18, cell.source
 
 
+@pytest.mark.quick
 def test_study_opens_as_a_notebook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     for kind in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR", "JUPYTER_CONFIG_DIR"):
         monkeypatch.setenv(kind, str(tmp_path / kind))

@@ -16,8 +16,6 @@ from bagua_jax.theory import rates
 from bagua_jax.theory._by_name import AXIS, with_sgd
 from bagua_jax.theory._proofs import certificate, symmetry
 
-pytestmark = pytest.mark.quick
-
 VECTOR = np.zeros(5, np.float32)
 
 

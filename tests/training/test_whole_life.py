@@ -26,7 +26,6 @@ from bagua_jax import Workers, algorithms, compressors, saving
 
 # A bad batch is reported in some later call; tests/training/local has that warning.
 pytestmark = [
-    pytest.mark.quick,
     pytest.mark.filterwarnings("ignore:.*not finite:RuntimeWarning"),
 ]
 

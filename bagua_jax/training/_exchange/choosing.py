@@ -194,10 +194,10 @@ def _warn_of_sorting(crossings: Crossings, caller: str) -> bool:
         warning.warn(
             f"{caller}: the exchange saves less than it could, and may add bytes. "
             f"{reordered.name()} sorts the rows of the whole batch "
-            f"({reordered.sent:,.0f} bytes). XLA then gathers them, and the plain step "
-            "may repeat the work on every worker instead of summing gradients. The "
-            "numbers are right. Sort each worker's rows in a shard_map, and count the "
-            "bytes with bagua_jax.audit."
+            f"({reordered.sent:,.0f} bytes). Rows of the batch leave their workers, "
+            "and the plain step may repeat the work on every worker instead of summing "
+            "gradients. The numbers are right. Sort each worker's rows in a shard_map, "
+            "and count the bytes with bagua_jax.audit."
         )
     return bool(reordered)
 

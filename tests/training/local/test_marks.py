@@ -167,15 +167,14 @@ def test_marks_equal_the_batching_of_vmap_in_random_programs():
     assert min(counts) > 50
 
 
-def test_inputs_that_make_more_leaves_differ_are_refused():
+def test_later_inputs_may_make_more_leaves_differ():
     def train_step(state, x, y=None):
         return state | {"last": state["last"] if y is None else y[0]}
 
     step, x = wrap(train_step, 2), np.float32([1, 2])
     first = {"params": ONE, "last": ONE}
     state = step(first, x)
-    with pytest.raises(ValueError, match="Start a new local_training with step.init"):
-        step(state, x, x)
+    assert step(state, x, x)["each"]["last"].tolist() == [1, 2]
     step = wrap(train_step, 2)
     assert step(step(step.init(first, x, x), x), x, x)["each"]["last"].tolist() == [
         1,

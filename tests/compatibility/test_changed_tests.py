@@ -15,6 +15,7 @@ def close():
 def test_a(x, y):
     assert x < y
 
+@pytest.mark.sampled(2)
 def test_b(close):
     assert close(0)
 """

@@ -62,7 +62,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
 .PHONY: help demo published notebooks tables trainers docs test test-all test-ci test-gpu \
-    test-oracles gpu-tests test-data data-tests test-cluster cluster-tests install-cluster \
+    test-oracles gpu-tests test-data data-tests test-cluster cluster-tests install install-cluster \
     check fast users newest lint format clean $(PARTS)
 
 help:
@@ -94,7 +94,8 @@ $(PARTS): $(DEV)
 
 test-oracles: $(DEV)
 	XLA_FLAGS= $(BIN)/pytest $(IN_TWO) $(CASES) tests/algorithms/test_equations.py \
-	    tests/primitives/test_compositions.py tests/experiments/test_runner_oracle.py
+	    tests/primitives/test_compositions.py tests/experiments/test_runner_oracle.py \
+	    tests/test_docs.py::test_the_examples_of_a_page_print_their_output_in_a_fresh_python
 
 # Uses a separate environment, because jax loads the CUDA plugin in every process. The two
 # tests for TPUs are skipped unless that environment also has the extra plan-tpu.
@@ -110,6 +111,8 @@ test-data:
 
 data-tests: $(DATA)
 	JAX_PLATFORMS=cpu $(BIN)/pytest -q $(CASES) tests/experiments/test_data_recipes.py
+
+install: $(DEV)
 
 install-cluster:
 	tests/cluster/slurm.sh install

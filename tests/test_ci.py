@@ -47,7 +47,7 @@ def run(*command: str, cwd: Path, **environment: object) -> tuple[int, list[str]
     return ran.returncode, ran.stdout.splitlines()
 
 
-PARTS = "newest lint install-cluster test-cluster test-gpu test test-ci".split()
+PARTS = "newest install lint install-cluster test-cluster test-gpu test test-ci".split()
 
 
 @pytest.mark.parametrize("failing", ["none", *PARTS])
@@ -71,7 +71,7 @@ def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
     timed = re.findall(r"\d min  make (.*)", "\n".join(lines))
     assert sorted(timed) == sorted(x + " FAILED" * (x == failing) for x in PARTS)
     failed = "1 failed, " * (failing != "none")
-    assert re.fullmatch(rf"{failed}21 passed, 7 skipped in \d+s", lines[-1])
+    assert re.fullmatch(rf"{failed}24 passed, 8 skipped in \d+s", lines[-1])
 
 
 @pytest.mark.parametrize(

@@ -85,7 +85,8 @@ def test_the_examples_of_a_page_print_their_output_in_a_fresh_python(name, tmp_p
     ran = subprocess.run(
         [sys.executable, "-c", DOCTEST],
         cwd=tmp_path,
-        env=environment(gpus=1) | {"JAX_NUMPY_RANK_PROMOTION": "raise"},
+        env=environment(gpus=1)
+        | {"JAX_NUMPY_RANK_PROMOTION": "raise", "XLA_FLAGS": os.environ["XLA_FLAGS"]},
         capture_output=True,
         text=True,
     )

@@ -122,6 +122,7 @@ def trained(name: str, **options) -> np.ndarray:
     return np.asarray(jax.jit(jax.vmap(run, axis_name="workers"))(x, updates))
 
 
+@pytest.mark.release_except("slowmo-*", "local_sgd-*")
 @pytest.mark.parametrize(("name", "old", "new"), RENAMED)
 def test_an_old_name_works_and_its_warning_gives_the_new_name(name, old, new):
     expected, first, second = VALUES[old]

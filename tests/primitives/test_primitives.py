@@ -226,6 +226,7 @@ def test_c_lp_s_equals_numpy(place, n):
     assert same >= 0.99 * total
 
 
+@pytest.mark.release_except("*-3-devices", "*-3-simulate")
 @both_places
 @pytest.mark.parametrize("n", COUNTS)
 @pytest.mark.parametrize(

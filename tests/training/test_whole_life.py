@@ -574,6 +574,7 @@ class Life(stateful.RuleBasedStateMachine):
     "ignore:local_training. the steps have waited",
     "ignore:replace. weights were edited",
 )
+@pytest.mark.release_except("*-oracle")
 @pytest.mark.parametrize(
     ("way", "model"),
     [

@@ -57,7 +57,7 @@ trap 'kill -USR1 $! 2> /dev/null; on_term' TERM
 for attempt in 1 2 3; do
     rm -f "$BAGUA_JAX_PROGRESS"
     train
-    while kill -0 $! 2> /dev/null; do wait $!; done
+    while kill -0 $! 2> /dev/null; do sleep 1; done # a signal in wait loses the status
     wait $!; status=$?
     [ $status = 0 ] && rm -f "$BAGUA_JAX_JOURNAL" && break
     [[ $status -le 2 && $assumed = RUNNING ]] &&

@@ -45,8 +45,10 @@ def _computed_names(source: Source) -> set[str]:
     for statement in source.tree.body if source.tree else ():
         nodes = [] if isinstance(statement, DEFINITIONS) else [*ast.walk(statement)]
         if any(isinstance(node, ast.Call | ast.Subscript) for node in nodes):
-            variables = (node for node in nodes if isinstance(node, ast.Name))
-            names |= {x.id for x in variables if isinstance(x.ctx, ast.Store)}
+            for node in nodes:
+                match node:
+                    case ast.Name(name, ast.Store()):
+                        names.add(name)
     return names
 
 

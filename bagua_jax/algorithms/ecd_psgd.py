@@ -7,7 +7,6 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, resizing
-from bagua_jax._internal.state_fields import OwnCopy
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor, compatibility
@@ -173,10 +172,5 @@ def ecd_psgd(
         return x, EcdPsgdState(count, state.key, estimates)
 
     return weights.transform_updates(
-        caller,
-        init,
-        step,
-        axis_name,
-        bucket_bytes,
-        model_copy=OwnCopy("mixed_estimates"),
+        caller, init, step, axis_name, bucket_bytes, model_copy="mixed_estimates"
     )

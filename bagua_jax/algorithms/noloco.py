@@ -8,7 +8,6 @@ import optax
 
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks
-from bagua_jax._internal.state_fields import OwnCopy
 from bagua_jax.algorithms import weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -121,11 +120,5 @@ def noloco(
         return x, NoLoCoState(branches.increment(state.count), *outer)
 
     return weights.transform(
-        caller,
-        init,
-        step,
-        axis_name,
-        bucket_bytes,
-        warmup_steps,
-        model_copy=OwnCopy("anchor"),
+        caller, init, step, axis_name, bucket_bytes, warmup_steps, model_copy="anchor"
     )

@@ -14,6 +14,7 @@ train    run        Train the algorithms of a config and compare them
 look     list       Algorithms, compressors, tasks, configs; or explain one
          compare    Table and figure of finished runs
          report     HTML page of finished runs
+         export     Write the model of a run, or of islands, to a file
          notebooks  Open a study in Jupyter
 predict  what-if    Which algorithm suits your model and cluster
          wire       Bytes and messages per step of a config
@@ -22,9 +23,8 @@ predict  what-if    Which algorithm suits your model and cluster
          reproduce  Predictions next to BAGUA's published measurements
 network  calibrate  Measure latency and bandwidth
          doctor     Find out why two machines cannot connect
-         hub        Serve the model of a run, or of islands,
-         watch      Show the progress of islands
-         export     Write the shared model of islands to a file"""
+         hub        Serve the shared model of islands
+         watch      Show the progress of islands"""
 
 
 def tidy(text: str) -> str:

@@ -1,5 +1,8 @@
 """Test that a user's NumPy array works in both precisions."""
 
+import subprocess
+import sys
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -22,6 +25,21 @@ def test_theory_reads_an_array_exactly_and_leaves_it_usable():
     found = theory.predict(make, theory.quadratic(4, [1.0, 1.0]), learning_rate=0.5)
     assert found.rate == pytest.approx(0.85**2, 1e-13) and found.bytes_per_step == 12
     assert (jnp.ones(2) @ scales).dtype == kept.out_avals[0].dtype == np.float32
+
+
+FIRST_SWITCH = """
+import types, jax, numpy as np
+from bagua_jax.experiments.runs._training import float64
+
+scales = np.array([0.3])
+kept = jax.make_jaxpr(lambda x: scales * x)(1.0)
+with float64.if_asked(types.SimpleNamespace(compute="float64")):
+    print(jax.jit(lambda x: scales * x)(1.0).item())
+"""
+
+
+def test_the_first_float64_run_of_a_process_reads_an_array_exactly():
+    assert float(subprocess.check_output([sys.executable, "-c", FIRST_SWITCH])) == 0.3
 
 
 def test_an_array_is_still_one_constant_of_a_program():

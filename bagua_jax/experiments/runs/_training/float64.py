@@ -20,9 +20,7 @@ from bagua_jax.experiments.tasks import Task
 def if_asked(config: Conditions) -> Iterator[None]:
     """Turn on JAX's 64-bit types in all threads, if ``compute`` is float64."""
     before = jax.enable_x64.get_global()
-    jax.config.update(
-        "jax_enable_x64", jax.enable_x64.value or config.compute == "float64"
-    )
+    set_x64(jax.enable_x64.value or config.compute == "float64")
     try:
         yield
     finally:

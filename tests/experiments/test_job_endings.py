@@ -6,13 +6,14 @@ import shlex
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from bagua_jax.experiments._commands import sbatch
 from bagua_jax.experiments._reports import sweep as tables
 from bagua_jax.experiments.runs._processes import machine
-from bagua_jax.experiments.runs._training import loop
+from bagua_jax.experiments.runs._training import devices, loop, recovery
 
 TASK = """
 import contextlib, os, pathlib
@@ -312,6 +313,13 @@ def test_an_island_in_a_job_names_its_device(command, lab, monkeypatch):
     monkeypatch.setenv("SLURM_GPUS_ON_NODE", "1")
     status, said = command("async config.yaml --exchange islands --store s --worker 0")
     assert status == 0 and "worker 0 uses cpu" in said and "computes on CPUs" in said
+
+
+def test_an_elastic_worker_says_that_it_leaves_its_gpus_unused(monkeypatch, capsys):
+    monkeypatch.setenv("SLURM_JOB_GPUS", "0")
+    monkeypatch.setattr(recovery, "current", lambda: SimpleNamespace(line=object()))
+    devices.prepare(SimpleNamespace(where="processes"))
+    assert "computes on CPUs" in capsys.readouterr().err
 
 
 def test_no_secret_is_printed_or_stored(command, monkeypatch):

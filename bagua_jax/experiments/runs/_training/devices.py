@@ -45,6 +45,7 @@ def prepare(config: ExperimentConfig) -> None:
     if config.where == "processes":
         if copies := recovery.current():
             if copies.line:  # in an elastic run the devices are already set up
+                warn_of_unused_gpus()
                 return
             _compile_cache.share(copies.folder / "compiled")
         usual = SLOW_LINK_SECONDS if config.background else HEARTBEAT_SECONDS

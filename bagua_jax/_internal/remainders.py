@@ -89,7 +89,7 @@ def update(
         plain = _with(state, None)
         x, new = update(step, updates, plain, params, axis_name, roles, count)
         return x, type(state)(*new, optax.tree.zeros_like(state.remainder))
-    x, new = step(_with(state, None), _add(params, state.remainder))
+    x, new = step(*as_seen_by_step(state, params))
 
     def reached(p, u, x):
         if not is_narrow(p):
@@ -104,6 +104,13 @@ def update(
 
     near = jax.tree.map(reached, params, updates, x)
     return near, type(state)(*new, jax.tree.map(remainder, params, x, near))
+
+
+def as_seen_by_step(state: Any, params: optax.Params) -> tuple[Any, optax.Params]:
+    """Move the remainders, if there are any, from the state to the parameters."""
+    if "remainder" not in added_fields.added(state):
+        return state, params
+    return _with(state, None), _add(params, state.remainder)
 
 
 def _update_with_dither(

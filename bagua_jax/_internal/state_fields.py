@@ -12,8 +12,8 @@ import optax
 from jax.tree_util import DictKey, GetAttrKey
 
 
-class OwnCopy(str):
-    """The name of a ``model_copy`` that may differ between workers."""
+class SharedCopy(str):
+    """The name of a ``model_copy`` that must start equal on all workers."""
 
 
 @dataclasses.dataclass(frozen=True)

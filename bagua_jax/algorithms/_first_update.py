@@ -6,7 +6,8 @@ round, where each worker copies other weights. Such copies would never meet.
 """
 
 import itertools
-from typing import TypeVar
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -14,6 +15,7 @@ import optax
 
 from bagua_jax import branches
 from bagua_jax._internal import extra_args, replication, state_fields
+from bagua_jax._internal.jaxprs import offsets
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax.primitives import AxisName, _agreement, _owned
 
@@ -29,11 +31,12 @@ def renewed(
     caller: str,
     count: jax.Array | None = None,
     roles: state_fields.Roles = state_fields.DEFAULT_ROLES,
+    step: Callable[[State, optax.Params], Any] | None = None,
 ) -> State:
     """In the first update, set a copy of the model to the parameters.
 
     Where workers differ in a leaf, the copy from ``init`` stays, so that they meet. If
-    these copies differ too, all get their mean, unless ``field`` is an ``OwnCopy``.
+    these copies differ too, and the algorithm needs a common start, all get their mean.
 
     Args:
         state: a named tuple, a dict or a dataclass.
@@ -43,6 +46,8 @@ def renewed(
         caller: the algorithm, named in errors.
         count: [] int, 0 in the first update; by default the state's counter.
         roles: those of the state's fields.
+        step: the algorithm as a function of state and parameters, which is only traced.
+            Without it, or for a ``SharedCopy``, the start must be common.
 
     Raises:
         ValueError: if the state lacks one of these fields.
@@ -61,6 +66,11 @@ def renewed(
     copies, structure = jax.tree.flatten(old)
     first = jax.tree.leaves(old, is_leaf=layouts.is_own_part)[:1]
     models = len(copies) // len(weights)
+    is_shared = (
+        step is None
+        or isinstance(field, state_fields.SharedCopy)
+        or _needs_common_start(step, state, field, params, axis_name)
+    )
 
     def renew_leaf(copy, x, is_common):
         x = x.astype(copy.dtype)
@@ -72,7 +82,7 @@ def renewed(
     def renew(copies):
         are_common = _agreement.are_equal(weights, axis_name)
         is_sharded = bool(first) and isinstance(first[0], _owned.Owned)
-        if not isinstance(field, state_fields.OwnCopy):
+        if is_shared:
             axes = replication.axis_names(axis_name)
             copies = _agreement.made_equal(copies, axes[:1] if is_sharded else axes)
         if is_sharded:
@@ -83,6 +93,28 @@ def renewed(
     with jax.named_scope("only_first_update"):  # no warm-up for `wire.in_warmup`
         copies = branches.update_if(count == 0, renew, copies, shares=(1, 0))
     return state_fields.changed(state, field, lambda _: structure.unflatten(copies))
+
+
+def _needs_common_start(
+    step: Callable[[State, optax.Params], Any],
+    state: State,
+    field: str,
+    params: optax.Params,
+    axis_name: AxisName,
+) -> bool:
+    """Return whether workers send only differences to their copies, and so cannot meet.
+
+    If they send their models, as in plain gossip, each may have a start of its own.
+    """
+
+    def of_models(copy, params):
+        step(state_fields.changed(state, field, lambda _: copy), params)
+
+    try:
+        jaxpr = jax.make_jaxpr(of_models)(state_fields.read(state)[field], params)
+    except (jax.errors.JAXTypeError, jax.errors.JAXIndexError):
+        return False  # the step runs only without jit
+    return offsets.sends_only_differences(jaxpr, replication.peer_axis(axis_name))
 
 
 def _renewed_shards(

@@ -9,6 +9,7 @@ import optax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._internal.workarounds.fusion import zeros_after
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import weights
@@ -209,5 +210,5 @@ def cocktail_sgd(
         return x, CocktailSGDState(count, state.key, shared, Errors(*error), pending)
 
     return weights.transform_updates(
-        caller, init, step, axis_name, bucket_bytes, model_copy="shared"
+        caller, init, step, axis_name, bucket_bytes, model_copy=SharedCopy("shared")
     )

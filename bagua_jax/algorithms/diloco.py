@@ -9,6 +9,7 @@ import optax
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks
 from bagua_jax._internal.old_versions.layouts import older_fields
+from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._storage import warn_of_zeros
 from bagua_jax.aggregators import Aggregator
 from bagua_jax.algorithms import weights
@@ -232,7 +233,7 @@ def outer_steps(
         warmup_steps=0 if follows else warmup_steps,
         local_steps=local_steps,
         counter="count",
-        model_copy="anchor",
+        model_copy=SharedCopy("anchor"),
     )
 
 

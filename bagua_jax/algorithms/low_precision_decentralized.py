@@ -9,6 +9,7 @@ import optax
 from bagua_jax import branches, buckets, primitives, resizing, topologies
 from bagua_jax._internal import checks
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor, compatibility, minmax_uint8
@@ -154,7 +155,7 @@ def low_precision_decentralized(
         return x, LowPrecisionDecentralizedState(count, state.key, tuple(replicas))
 
     return weights.transform(
-        caller, init, step, axis_name, bucket_bytes, model_copy="replicas"
+        caller, init, step, axis_name, bucket_bytes, model_copy=SharedCopy("replicas")
     )
 
 

@@ -9,6 +9,7 @@ import optax
 
 from bagua_jax import buckets, resizing
 from bagua_jax._internal import checks
+from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
@@ -147,5 +148,5 @@ def scaffold(
         warmup_steps,
         local_steps=local_steps,
         counter="count",
-        model_copy="anchor",
+        model_copy=SharedCopy("anchor"),
     )

@@ -10,6 +10,7 @@ import optax
 from bagua_jax import buckets
 from bagua_jax._internal import checks, restarts
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
@@ -171,5 +172,5 @@ def slowmo(
         warmup_steps,
         local_steps=local_steps,
         counter="count",
-        model_copy="anchor",
+        model_copy=SharedCopy("anchor"),
     )

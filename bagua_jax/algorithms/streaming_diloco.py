@@ -11,6 +11,7 @@ import optax
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks
 from bagua_jax._internal.old_versions.layouts import hidden_fields, older_fields
+from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._storage import warn_of_zeros
 from bagua_jax.algorithms import weights
 from bagua_jax.averaging import Plan, averaging, merge
@@ -285,7 +286,12 @@ def streaming_diloco(
         )
 
     return weights.transform(
-        caller, init, step, axis_name, warmup_steps=warmup_steps, model_copy="anchor"
+        caller,
+        init,
+        step,
+        axis_name,
+        warmup_steps=warmup_steps,
+        model_copy=SharedCopy("anchor"),
     )
 
 

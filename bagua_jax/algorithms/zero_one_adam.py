@@ -10,6 +10,7 @@ from jax import lax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision, restarts
 from bagua_jax._internal.old_versions.layouts import older_fields
+from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import _stale_variance, moments, rates, weights
 from bagua_jax.compressors import Compressor, compatibility, sign
@@ -274,7 +275,7 @@ def zero_one_adam(
         )
 
     return weights.transform_updates(
-        caller, init, step, axis_name, bucket_bytes, model_copy="anchor"
+        caller, init, step, axis_name, bucket_bytes, model_copy=SharedCopy("anchor")
     )
 
 

@@ -14,6 +14,7 @@ from table import ONE_EACH, Row
 import bagua_jax
 from bagua_jax import Workers, algorithms, branches, compressors, testing, wire
 from bagua_jax._internal.extra_args import extra_args
+from bagua_jax.algorithms import weights
 from bagua_jax.error_feedback import Memory
 
 AXIS = "workers"
@@ -149,7 +150,7 @@ def test_a_mapped_switch_has_the_values_and_derivatives_of_each_member():
 # --- init in the middle of a round ---
 
 
-@each_of(WITH_OWN_MODELS, "streaming_diloco", "low_precision_decentralized", "motef")
+@each_of(WITH_OWN_MODELS, "streaming_diloco", "low_precision_decentralized", *TAUGHT)
 def test_workers_meet_after_an_init_at_their_own_weights(name):
     """They end as close together as after a common start."""
     train = simulation(CASES[name].chain(), 240)
@@ -179,6 +180,43 @@ def test_noloco_keeps_the_outer_model_of_each_worker():
     tx = algorithms.noloco(axis_name=AXIS, local_steps=2)
     step = jax.vmap(lambda x: tx.update(x, tx.init(x), x)[1].anchor, axis_name=AXIS)
     assert jax.jit(step)(jnp.array([1.0, 3.0])).tolist() == [1, 3]
+
+
+@pytest.mark.parametrize("place", [jax.vmap, jax.pmap])
+@pytest.mark.parametrize(
+    ("message", "copy"),
+    [
+        (lambda x, copy: x - copy, [2, 2]),
+        (lambda x, copy: 0.5 * jnp.sign(-copy + x), [2, 2]),
+        (lambda x, copy: x, [1, 3]),
+        (lambda x, copy: 2 * x - copy, [1, 3]),
+        (lambda x, copy: x + x - copy, [1, 3]),
+    ],
+)
+def test_an_own_method_keeps_different_starts_unless_it_sends_only_differences(
+    message, copy, place
+):
+    def init(params):
+        return {"copy": weights.worker_copy(params, AXIS)}
+
+    def step(x, state, plan, client):
+        return client.at_end(lambda x: client.mean(message(x, state["copy"])), x), state
+
+    tx = weights.transform("own", init, step, AXIS, local_steps=2, model_copy="copy")
+    first = place(lambda x: tx.update(x, tx.init(x), x)[1].inner, axis_name=AXIS)
+    assert first(jnp.array([1.0, 3.0]))["copy"].tolist() == copy
+
+
+def test_a_step_with_a_model_copy_may_branch_in_python_without_jit():
+    def init(params):
+        return {"count": 0, "copy": params}
+
+    def step(x, state, plan):
+        return state["copy"] if jnp.equal(state["count"], 0) else x, state
+
+    tx = weights.transform("own", init, step, AXIS, model_copy="copy")
+    first = jax.vmap(lambda x: tx.update(x, tx.init(x), x)[0], axis_name=AXIS)
+    assert first(jnp.array([1.0, 3.0])).tolist() == [0, 0]
 
 
 # --- derivatives through an update ---

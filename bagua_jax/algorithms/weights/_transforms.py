@@ -128,6 +128,8 @@ def _build(
         )
         client = extra_args.get("client")
         client = client if isinstance(client, _client.Client) else None
+        plan = buckets.plan(params, rounds.bucket_bytes, axis_name)
+        bound = given_to(step, extra_args, caller)
         if model_copy:
             state = _first_update.renewed(
                 state,
@@ -137,9 +139,10 @@ def _build(
                 caller=caller,
                 count=client.count if client else None,
                 roles=roles,
+                step=lambda state, params: bound(
+                    updates, *remainders.as_seen_by_step(state, params), plan
+                ),
             )
-        plan = buckets.plan(params, rounds.bucket_bytes, axis_name)
-        bound = given_to(step, extra_args, caller)
         if steps := rounds.warmup_steps:
             bound = _with_warmup(bound, steps, axis_name, roles, client, caller)
         needs_count = not rounds.counter and remainders.has_narrow(params)

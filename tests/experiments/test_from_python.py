@@ -170,6 +170,8 @@ def test_a_failure_is_raised_after_the_other_runs_and_the_precision_returns():
     ("fields", "message"),
     [
         ({"step": 3}, "did you mean 'steps'"),
+        ({"learning_rate": 0.1}, "did you mean 'optimizer.learning_rate'"),
+        ({"sweep": {"lr": [0.1]}}, "did you mean 'optimizer.learning_rate'"),
         ({"where": "processes"}, "bagua-jax launch -n 2 -- run digits"),
         ({"sweep": {"where": ["processes"]}}, "sweep digits --launcher slurm"),
         ({"where": "devices", "workers": 11}, "`bagua-jax run digits` makes a device"),

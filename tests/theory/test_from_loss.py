@@ -415,3 +415,9 @@ def test_a_target_below_the_floor_of_a_large_state_is_never_reached(monkeypatch,
         make_decay, ridge_problem(), learning_rate=[RATE / 2, 0.5], target=goal
     )
     assert found.steps_to_target.tolist() == [np.argmax(errors <= goal), math.inf]
+
+
+@pytest.mark.parametrize("knobs", [0.1, {"learning_rate": 0.1}])
+def test_knobs_that_are_no_tuple_are_refused(knobs):
+    with pytest.raises(ValueError, match=r"Write knobs=\(learning_rate,\)"):
+        simulate(optax.sgd, start=np.ones((2, 1)), steps=1, knobs=knobs)

@@ -116,6 +116,9 @@ def unknown(field: str, value: Any, valid: Iterable[str], what: str) -> ConfigEr
         if other in valid
         else difflib.get_close_matches(name[:100], valid, n=2, cutoff=0.5)
     )
+    is_rate = "learning_rate" in (name, other)
+    if is_rate and "optimizer" in valid and "learning_rate" not in valid:
+        near = ["optimizer.learning_rate"]
     hint = f"; did you mean {' or '.join(map(repr, near))}?" if near else "."
     return ConfigError(
         f"{field}: unknown {what} {quote(value)}{hint} "

@@ -183,6 +183,12 @@ def simulate(
     Warns:
         UserWarning: if replicas share random numbers that cannot be reseeded.
     """
+    arguments.require(
+        np.iterable(knobs) and not (isinstance(knobs, dict) and knobs),
+        "simulate: knobs must be a tuple with the arguments of make",
+        knobs,
+        "Write knobs=(learning_rate,).",
+    )
     make = _whole_update(make, knobs, has_problem=problem is not None)
     observe = observe or (lambda params, state: params)
     if problem is not None:

@@ -109,6 +109,8 @@ def pytest_collection_modifyitems(
     chosen = (config.rootpath / CHOSEN).read_text("utf-8").split()
     starts = tuple(f"{name}{end}" for name in chosen for end in ("[", "::", "/"))
     items[:] = [item for item in items if f"{item.nodeid}::".startswith(starts)]
+    for item in items:  # tests catch this warning, which comes before a deadlock
+        item.add_marker(pytest.mark.filterwarnings("error:.*the step stops forever"))
 
 
 def main(words: list[str]) -> int:

@@ -221,6 +221,10 @@ class Client:
         key = jax.random.key(self._read("seed").seed if seed is None else seed)
         return jax.random.fold_in(jax.random.fold_in(key, stream), self.round)
 
+    def _for_a_trace(self) -> "Client":
+        """Return a copy whose records are dropped."""
+        return Client(self.count, self._rounds, dataclasses.replace(self._briefing))
+
     def _steps_taken(self) -> jax.Array:
         """Count the steps with this one, also under ``local_epochs``."""
         if self._place:

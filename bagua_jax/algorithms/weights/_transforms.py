@@ -130,6 +130,12 @@ def _build(
         client = client if isinstance(client, _client.Client) else None
         plan = buckets.plan(params, rounds.bucket_bytes, axis_name)
         bound = given_to(step, extra_args, caller)
+
+        def trace_step(state, params):
+            extra = extra_args | ({"client": client._for_a_trace()} if client else {})
+            state, params = remainders.as_seen_by_step(state, params)
+            given_to(step, extra, caller)(updates, state, params, plan)
+
         if model_copy:
             state = _first_update.renewed(
                 state,
@@ -139,9 +145,7 @@ def _build(
                 caller=caller,
                 count=client.count if client else None,
                 roles=roles,
-                step=lambda state, params: bound(
-                    updates, *remainders.as_seen_by_step(state, params), plan
-                ),
+                step=trace_step,
             )
         if steps := rounds.warmup_steps:
             bound = _with_warmup(bound, steps, axis_name, roles, client, caller)

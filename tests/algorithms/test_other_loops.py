@@ -190,6 +190,7 @@ def test_noloco_keeps_the_outer_model_of_each_worker():
         (lambda x, copy: 0.5 * jnp.sign(-copy + x), [2, 2]),
         (lambda x, copy: x, [1, 3]),
         (lambda x, copy: 2 * x - copy, [1, 3]),
+        (lambda x, copy: jnp.sin(x) - jnp.sin(copy), [1, 3]),
         (lambda x, copy: x + x - copy, [1, 3]),
     ],
 )

@@ -10,12 +10,15 @@ from typing import Any
 
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.jaxprs.collectives import is_collective
-from bagua_jax._internal.jaxprs.elementwise import ELEMENTWISE
 from bagua_jax._internal.jaxprs.running import evaluate
 
 _UNKNOWN = math.inf
 _SIGNS = {"add": (1, 1), "sub": (1, -1), "neg": (-1,)}
-_COPIES = "convert_element_type copy pcast pvary reduce_precision select_n".split()
+_COPIES = frozenset(
+    "broadcast_in_dim concatenate convert_element_type copy dynamic_slice "
+    "dynamic_update_slice gather name pad pcast pvary reduce_precision reshape rev "
+    "select_n slice split squeeze stack stop_gradient transpose unstack".split()
+)
 
 
 def sends_only_differences(jaxpr: Any, axis: str) -> bool:
@@ -49,7 +52,7 @@ def sends_only_differences(jaxpr: Any, axis: str) -> bool:
 def _of_result(name: str, marks: Sequence[float]) -> float:
     if name in _SIGNS and _UNKNOWN not in marks:
         return sum(sign * mark for sign, mark in zip(_SIGNS[name], marks, strict=True))
-    if name in ELEMENTWISE and name not in _COPIES and any(marks):
+    if name not in _COPIES and any(marks):
         return _UNKNOWN
     return _common(marks)
 

@@ -49,7 +49,7 @@ def gradient_tracking(
 
     with :math:`y_0 = g_0`. x stacks the workers' models, g their gradients, and y their
     estimates of the mean gradient. Models are mixed after the step. DIGing mixes
-    before it, and needs far smaller rates.
+    before it, and needs far smaller learning rates.
 
     Args:
         topology: W, doubly stochastic; a name or a ``Topology``. It may be directed and

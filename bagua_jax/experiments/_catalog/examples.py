@@ -192,7 +192,8 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
     "gradient_tracking": (
         Example(
             {"learning_rate": 0.1},
-            known_as="DSGT. DIGing mixes before the step, and needs far smaller rates",
+            known_as="DSGT. DIGing mixes before the step, and needs far smaller "
+            "learning rates",
             peers="BlueFog, epfml",
             invariant="mean of y = mean gradient",
         ),

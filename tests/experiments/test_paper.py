@@ -79,6 +79,7 @@ def test_a_best_rate_at_the_edge_of_the_grid_is_named(form, made):
         "down": (1, 2, 3),
         "inside": (2, 1, 3),
         "wall": (3, 2, 0),
+        "tied": (1, 1, 1),
     }
     runs = [
         made(label, value, rate=form(rate), diverged=not value)

@@ -315,7 +315,8 @@ def _tabulate_costs(
     hint = " --until sets another target." * (command.until is None)
     if "uplink" in axes.known and not axes.links:
         hint += " --against uplink counts bits as papers with a server do."
-    notes = [*axes.notes, *choices * command.best, *ranking.edges(groups, metric, best)]
+    edges = ranking.edges(groups, metric, () if command.until is None else best)
+    notes = [*axes.notes, *choices * command.best, *edges]
     if lost := {*contenders.values()} - {contenders[own.name] for own in shown}:
         notes.append(f"Every setting diverged: {'; '.join(sorted(lost))}.")
 

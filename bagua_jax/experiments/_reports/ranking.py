@@ -200,14 +200,17 @@ def edges(
 ) -> list[str]:
     """Say for each label if its best learning rate is the largest or smallest tried.
 
-    The best settings are ``chosen``, or else those of :func:`best_of_each`.
+    The best settings are ``chosen``, or else those of :func:`best_of_each`. Those
+    are left out if all settings of the label tie, as at an accuracy of 100%.
     """
     lines, who = [], seeds.contenders(groups)
     for name in sorted(chosen or best_of_each(groups, metric), key=list(groups).index):
         best = groups[name][0]
-        tried = [groups[other][0] for other in groups if who[other] == who[name]]
+        tried = [groups[other] for other in groups if who[other] == who[name]]
+        if not chosen and _all_same([by_seed(runs, metric) for runs in tried]):
+            continue
         for key, rate in _rates(best).items():
-            rates = {_rates(run).get(key, rate) for run in tried}
+            rates = {_rates(runs[0]).get(key, rate) for runs in tried}
             if len(rates) > 1 and rate in (min(rates), max(rates)):
                 end = "larg" if rate == max(rates) else "small"
                 written = best.settings[key]
@@ -218,6 +221,11 @@ def edges(
                     f"{end}est tried; a {end}er one may be better."
                 )
     return [*dict.fromkeys(lines)]  # an algorithm's rate may be its optimizer's
+
+
+def _all_same(finals: Sequence[Mapping[int, float]]) -> bool:
+    """Return whether no setting diverged, and all differ only by rounding."""
+    return all(finals) and all(difference(finals[0], x).is_same for x in finals[1:])
 
 
 def _rates(run: Finished) -> dict[str, float]:

@@ -207,4 +207,3 @@ def test_runs_of_released_versions_give_their_model(archive, tmp_path, monkeypat
         for name, value in metrics.items():
             scored = run.summary[f"eval/{name}"]
             assert value == pytest.approx(scored, rel=1e-4), run.folder
-    sys.modules.pop("sampled_tasks", None)

@@ -357,6 +357,8 @@ class Island:
                     own = str(p), fragment.shared, fragment.leaves(params)
                     fragment.chain = Chain(store, *own, facts, members, rules)
                     fragment.chain.join()
+                for chain in self._chains:
+                    chain.others = [x for x in self._chains if x is not chain]
                 if self._has_moves_to_merge_alone():
                     for chain in self._chains:
                         chain.merge_rest()

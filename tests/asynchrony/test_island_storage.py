@@ -206,6 +206,56 @@ def test_a_full_store_makes_room(tmp_path, caplog, learners):
     assert "the store is full" in caplog.text and continues(tmp_path) == 25
 
 
+class Impatient(Small):
+    """A small folder that fails the test if its learners only retry."""
+
+    room = 10**9
+    failures = 0
+
+    def fill(self, but=0):
+        """Leave `but` bytes free."""
+        files = [path for path in self.path.rglob("*") if path.is_file()]
+        self.room = sum(path.stat().st_size for path in files) + but
+
+    def put(self, name, data, once=False):
+        try:
+            return super().put(name, data, once)
+        except Unreachable:
+            self.failures += 1
+            assert self.failures < 60, "no learner makes room"
+            raise
+
+
+@pytest.mark.parametrize("free", [3_000, 4_400], ids=["state", "state and move"])
+def test_moves_do_not_keep_the_room_that_was_made_for_a_state(tmp_path, free):
+    with learner(store := Impatient(tmp_path), save_every=100) as island:
+        train(island, 12)
+        # As another learner does, which has found the store full.
+        chain = island._fragments[0].chain
+        chain._states.keep_newest(chain._layout.full)
+        store.fill(but=free)
+        train(island, 16)
+    assert continues(tmp_path) == 16
+
+
+def test_a_learner_that_joins_a_full_store_goes_on(tmp_path):
+    killed_at(store := Impatient(tmp_path), 12, save_every=100)
+    store.fill()
+    assert continues(store, steps=5, save_every=100) == 12
+
+
+def test_a_fragment_gets_room_from_the_others(tmp_path):
+    options = {"local_steps": 2, "fragments": 2, "save_every": 100, "lease_s": 300.0}
+    store = Impatient(tmp_path)
+    with Island(store, [START[0]] * 2, arithmetic=Plain, **options) as island:
+        train(island, 12)
+        chain = island._fragments[0].chain
+        chain._states.keep_newest(chain._layout.full)
+        store.fill()  # as the moves of the other fragment can
+        train(island, 16)
+    assert read_status(tmp_path, 0.0).version >= 16
+
+
 def test_a_disk_that_others_have_filled_loses_nothing(tmp_path, caplog):
     store = Small(tmp_path)
     store.room = 10**9

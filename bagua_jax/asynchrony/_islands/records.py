@@ -114,6 +114,16 @@ class Listing(NamedTuple):
         """The newest version that can be built from these blobs; -1 if none."""
         return max([*self.states, max(self.rounds, default=-2) + 1])
 
+    @property
+    def awaits_state(self) -> bool:
+        """Whether the older state was dropped for room, and a new one can be saved.
+
+        Only then does a store have records from before its only state.
+        """
+        if len(self.states) != 1 or not self.rounds:
+            return False
+        return min(self.rounds) < self.states[0] < self.newest
+
 
 def _of_kind(names: Sequence[str], word: str) -> Sequence[str]:
     # "/" follows "." in ASCII, so the slice has all names that start with "word."

@@ -30,6 +30,10 @@ rules keep the chain consistent:
 - A learner that is ahead of a new store writes its state there.
 - If a blob that the next version needs is damaged, and there is no later state, the
   chain is cut there. The store then counts as new.
+
+In a full store, the older state is dropped to make room for a new one. If moves took
+that room and were merged, nothing could be dropped any more. So the new state is saved
+before the next record, and a move that is in its way is taken back and sent again.
 """
 
 import contextlib
@@ -63,7 +67,7 @@ from bagua_jax.asynchrony._islands.records import (
     seal,
     unseal,
 )
-from bagua_jax.asynchrony._islands.states import States, is_full
+from bagua_jax.asynchrony._islands.states import States, is_full, making_room
 from bagua_jax.asynchrony._messages import (
     Kind,
     Layout,
@@ -159,6 +163,7 @@ class Chain:
         merged: the moves of the last merged record.
         step: the run's step: the largest at the end of a move.
         refusal: why this learner's last move was refused; empty if it was not.
+        others: the chains of the other fragments, which share the store's room.
     """
 
     def __init__(
@@ -183,7 +188,9 @@ class Chain:
         self._stuck: tuple[tuple[int, str], float] | None = None
         self._awaited: Offer | None = None  # the move whose record this learner awaits
         self._awaited_since, self._remind_at = 0.0, 0.0
-        self._room_at, self._was_full, self._was_late = 0.0, False, False
+        self._room_at, self._was_late = 0.0, False
+        self._full_at: int | None = None  # the version at which room was last made
+        self.others: Sequence[Chain] = ()
         # Maps each learner to the count of its last merged move.
         self._merged_counts: dict[str, int] = {}
         self._last_digest = "start"  # digest of the last record
@@ -288,6 +295,8 @@ class Chain:
         self._stopped.renew()
         self._count, self._messages[move] = move.count, data
         self._last_move = move if self._is_synced and not is_unknown else None
+        while Listing.of(self._names).awaits_state:
+            self.retry(lambda: self._give_way_to_state(move, data))
         if not is_last:
             self._awaited, self._awaited_since = move, time.monotonic()
         return True
@@ -362,8 +371,7 @@ class Chain:
         """Free space in a full store; no exchange may be running in another thread."""
         if time.monotonic() < self._room_at or self._run_id is None:
             return
-        if not self._was_full:
-            self._was_full = True
+        if self._full_at is None:
             _log.warning(
                 "learner %d: the store is full, so older blobs are dropped and states "
                 "are saved more often. Fragment %s needs at least three states of %.3g "
@@ -376,8 +384,12 @@ class Chain:
             )
         self.finish_saving()
         with contextlib.suppress(Unreachable):
+            if self._full_at == self.version:  # this fragment's room was not enough
+                for other in self.others:
+                    other._states.keep_newest(other._layout.full)
             save = self._save_unless_there
             self._states.make_room(self.version, self._layout.full, save)
+        self._full_at = self.version
         # A random pause keeps two learners from filling the room together every time.
         self._room_at = time.monotonic() + random.SystemRandom().uniform(
             0, _ROOM_PAUSE_S
@@ -468,6 +480,22 @@ class Chain:
         waiting = self._unmerged([*Listing.of(self._names).moves, move])
         waits = not (move.is_last or self._has_quorum(waiting))
         return self._fetch_news(_PAUSE_S if waits else 0.0, write)
+
+    def _give_way_to_state(self, move: Offer, data: bytes) -> None:
+        """Save the awaited state, if need be in the room that this move has taken."""
+
+        def take_back() -> None:
+            found = self._list()
+            is_current = found.awaits_state and found.newest == self.version
+            if is_current and self._unmerged([move]):
+                self._store.drop(f"{self._place}/{move.name}")
+
+        self._last_move = None
+        self._follow()
+        if Listing.of(self._names).awaits_state:
+            making_room(self._save_awaited_state, take_back)
+        is_missing = self._unmerged([move]) and move.name not in self._names
+        self._fetch_news(write=Write(move.name, data) if is_missing else None)
 
     def _has_arrived(self, move: Offer, found: Listing) -> bool:
         """Whether this model update is in the store, although no reply confirmed it."""
@@ -579,6 +607,8 @@ class Chain:
             self._merge_records(found)
         elif found.newest < self.version:  # the store was emptied, or its chain cut
             self._is_synced, self._is_ahead = False, True
+        elif self._awaited and found.awaits_state:
+            self._save_awaited_state()
         elif self._awaited and self._awaited not in found.moves:
             if data := self._messages.get(self._awaited):
                 self._put(self._awaited.name, data)
@@ -877,6 +907,13 @@ class Chain:
             del self._damaged[self.version]
         if self.version not in Listing.of(self._store.names(self._place)).states:
             self._save(*self._state())
+
+    def _save_awaited_state(self) -> None:
+        """Save the state that room was made for, or raise ``Unreachable``."""
+        if time.monotonic() < self._room_at:
+            raise Unreachable("the store has no room for a state")
+        self.finish_saving()
+        self._save_unless_there()
 
     def _save_and_tidy(self, *state: Any) -> None:
         try:

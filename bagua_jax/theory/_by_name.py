@@ -8,6 +8,7 @@ import optax
 
 from bagua_jax import algorithms
 from bagua_jax._internal.extra_args import starts_from_init, with_known_keywords
+from bagua_jax._internal.reloading import is_same_function
 from bagua_jax.entries import Entry
 
 AXIS = "workers"
@@ -35,10 +36,10 @@ def entry_of(name: str) -> Entry:
 def name_of(function: Callable[..., Any]) -> str | None:
     """Return the name of an ``@algorithm`` function; ``None`` for other functions."""
     for name, entry in REGISTRY.items():
-        if entry.factory is function:
+        if is_same_function(entry.factory, function):
             return name
     entry = getattr(function, "_entry", None)
-    if not isinstance(entry, Entry) or entry.factory is not function:
+    if not isinstance(entry, Entry) or not is_same_function(entry.factory, function):
         return None
     name = _Name(f"{function.__module__}:{function.__name__}")
     name.entry = entry

@@ -6,7 +6,6 @@ that no module holds, such as a lambda, is put into the module ``__objects__``.
 
 import dataclasses
 import functools
-import inspect
 import os
 import re
 import sys
@@ -19,6 +18,7 @@ import numpy as np
 import optax
 
 from bagua_jax import aggregators, compressors, topologies
+from bagua_jax._internal.reloading import is_same_function
 from bagua_jax._internal.system.own_code import is_own_file
 from bagua_jax.algorithms import REGISTRY as ALGORITHMS
 from bagua_jax.algorithms import Memory
@@ -111,7 +111,7 @@ def _names_of(thing: object) -> Iterator[str]:
     for module, name, held in _variables_with(thing):
         # The registry comes first, and has the last algorithm that was given this name.
         entry = ALGORITHMS.get(f"{module}:{name}")
-        if entry is None or entry.factory is held:
+        if entry is None or is_same_function(entry.factory, held):
             yield f"{module}:{name}"
 
 
@@ -121,9 +121,7 @@ def _variables_with(thing: object) -> Iterator[tuple[str, str, object]]:
     name = getattr(thing, "__name__", "")
     for module in ("optax", home):
         held = getattr(sys.modules.get(module), name, None)
-        # %autoreload gives an outdated function the attributes of its successor.
-        are_functions = inspect.isfunction(held) and inspect.isfunction(thing)
-        if held is thing or (are_functions and vars(held) is vars(thing)):
+        if is_same_function(held, thing):
             yield module, name, held
     modules = sorted(sys.modules.keys() - {"__main__", "__mp_main__"})
     # These say more about themselves than the name of a loop's variable does.

@@ -3,6 +3,7 @@
 import inspect
 from typing import Any
 
+from bagua_jax._internal.reloading import is_same_function
 from bagua_jax.algorithms import REGISTRY as ALGORITHMS
 from bagua_jax.entries import Entry
 from bagua_jax.experiments.config import (
@@ -51,7 +52,7 @@ def entry(name: str) -> Entry:
 def registered(thing: Any) -> Any:
     """Return the entry of an ``@algorithm(...)`` function; else return ``thing``."""
     entries = *ALGORITHMS.values(), getattr(thing, "_entry", None)
-    return next((e for e in entries if e and e.factory is thing), thing)
+    return next((e for e in entries if e and is_same_function(e.factory, thing)), thing)
 
 
 def uses_optimizer(algorithm: AlgorithmConfig) -> bool:

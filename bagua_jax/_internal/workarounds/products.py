@@ -1,6 +1,8 @@
 """Matrix products in full precision."""
 
 import functools
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -8,11 +10,36 @@ from jax import lax
 
 from bagua_jax._internal.workarounds.fusion import materialize
 
-__all__ = ["low_rank_product", "matmul", "transposed_matmul"]
+__all__ = ["in_full_precision", "low_rank_product", "matmul", "transposed_matmul"]
+
+_Args = ParamSpec("_Args")
+_Result = TypeVar("_Result")
 
 # An H100 computes about 10 multiply-adds in float32 while it moves a byte, and writing
 # and reading the product moves 12 bytes per element. This rank is far below that limit.
 _MAX_SUMMED_RANK = 8
+
+
+def in_full_precision(function: Callable[_Args, _Result]) -> Callable[_Args, _Result]:
+    """Return a copy of a function whose products do not round their float32 inputs.
+
+    By default a GPU keeps 10 bits of them in a product of matrices, which ``vmap``
+    makes of a product with a vector. An exact method then seems to stall. A product's
+    own ``precision`` and the user's ``jax_default_matmul_precision`` still apply.
+
+    Example:
+        >>> x = jnp.ones(2)
+        >>> "HIGHEST" in str(jax.make_jaxpr(in_full_precision(jnp.dot))(x, x))
+        True
+    """
+
+    @functools.wraps(function)
+    def precise(*args: _Args.args, **kwargs: _Args.kwargs) -> _Result:
+        chosen = jax.default_matmul_precision.value
+        with jax.default_matmul_precision(chosen or "highest"):
+            return function(*args, **kwargs)
+
+    return precise
 
 
 def matmul(a: jax.Array, b: jax.Array) -> jax.Array:

@@ -18,6 +18,7 @@ from bagua_jax._internal.extra_args import GradientFn, extra_args
 from bagua_jax._internal.jaxprs import draws
 from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax._internal.warning import warn
+from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments.studies import _replicas
 from bagua_jax.theory._by_name import AXIS, update
 from bagua_jax.theory._losses.problem import LossProblem
@@ -225,6 +226,7 @@ class Simulation:
             self._rng.standard_normal(dtype=np.float32, out=used)
         return noise
 
+    @in_full_precision
     def _train(self, key, knobs, arrays, start, sigma, noise, replica):
         """Train the workers of one replica."""
         losses = self._losses

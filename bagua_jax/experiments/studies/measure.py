@@ -20,6 +20,7 @@ import optax
 from bagua_jax._internal import arguments
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.warning import warn
+from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments.studies import _simulation
 from bagua_jax.experiments.studies._replicas import (
     draws_depend_on_key,
@@ -332,6 +333,7 @@ def mean_square_rate(
     return average(np.exp(logs).T)
 
 
+@in_full_precision
 def _log_growth_factors(make, sizes, knobs, curvature, keys):
     n, d, steps, conserved = sizes
     caller = "mean_square_rate"

@@ -9,6 +9,7 @@ from jax.core import eval_jaxpr
 
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.workarounds.numpy_constants import enable_x64, without_float64
+from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.theory._derived.step import has_narrow_floats
 
 Columns = Sequence[np.ndarray | jax.Array]
@@ -29,6 +30,7 @@ class TracedLoss:
         data: Columns,
         rows: int,
     ):
+        @in_full_precision
         def trace() -> forms.Body:
             real = jnp.result_type(float)
             dtypes = (real if is_float(a) else jnp.result_type(a) for a in data)

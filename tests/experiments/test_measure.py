@@ -11,9 +11,10 @@ from jax.experimental import io_callback
 from table import ROWS, ids
 
 from bagua_jax import algorithms, compressors, primitives, topologies
+from bagua_jax._internal import compiling
 from bagua_jax._internal.jaxprs import forms, rewriting
 from bagua_jax._internal.text import slow_loops
-from bagua_jax.experiments.studies import _replicas, _simulation
+from bagua_jax.experiments.studies import _simulation
 from bagua_jax.experiments.studies.measure import (
     AXIS,
     average,
@@ -81,9 +82,9 @@ def test_simulate_runs_the_function_as_it_is_now(kind):
 
 def test_simulate_compiles_an_equal_program_once_unless_it_has_callbacks():
     simulate(with_sgd("gradient_allreduce", 0.1), steps=3, start=START)
-    before = dict(_replicas._PROGRAMS)
+    before = dict(compiling._programs)
     simulate(with_sgd("gradient_allreduce", 0.1), steps=3, start=2 * START)
-    assert before == _replicas._PROGRAMS
+    assert before == compiling._programs
     for rate in (0.5, 0.25):
 
         def update(g, _, rate=rate):
@@ -248,11 +249,11 @@ def test_a_graph_with_a_written_seed_is_not_drawn_again(graph):
 
 
 def test_matchings_share_a_compilation_and_show_progress(monkeypatch, capsys):
-    monkeypatch.setattr(_replicas, "_PROGRAMS", {})
+    monkeypatch.setattr(compiling, "_programs", {})
     monkeypatch.setattr(slow_loops, "QUIET_SECONDS", 0)
     make = with_sgd("decentralized", 0.0, topology="random_matching")
     simulate(make, steps=1, start=np.eye(8), replicas=4)
-    assert len(_replicas._PROGRAMS) == 2  # the first replica's, and that of the others
+    assert len(compiling._programs) == 2  # the first replica's, and that of the others
     assert capsys.readouterr().err.endswith("3 of 3\n")
 
 

@@ -1,6 +1,5 @@
 """Run independent replicas of a function, as it is at the time of the call."""
 
-import hashlib
 import operator
 from collections.abc import Callable
 from typing import Any
@@ -10,11 +9,9 @@ import jax.numpy as jnp
 import optax
 from jax.core import eval_jaxpr
 
+from bagua_jax._internal.compiling import compile_once
 from bagua_jax._internal.jaxprs import draws, forms, running
 from bagua_jax._internal.warning import warn
-
-_MAX_PROGRAMS = 64
-_PROGRAMS: dict[bytes, Any] = {}  # by the hash of their text; the last used is last
 
 
 def run_now(function: Callable[..., Any], *args: Any) -> Any:
@@ -38,15 +35,7 @@ def compile_now(function: Callable[..., Any], *args: Any) -> Callable[..., Any]:
         return eval_jaxpr(body.jaxpr, consts, *leaves)
 
     lowered = jax.jit(program, keep_unused=True).lower(*inputs)
-    text = lowered.as_text()
-    # The text lacks the code of callbacks, and constants that JAX passes as arguments.
-    if "callback" in text or "jax.const" in text:
-        compiled = lowered.compile()
-    else:
-        name = hashlib.sha256(f"{lowered.in_avals}{text}".encode()).digest()
-        compiled = _PROGRAMS[name] = _PROGRAMS.pop(name, None) or lowered.compile()
-        if len(_PROGRAMS) > _MAX_PROGRAMS:
-            del _PROGRAMS[next(iter(_PROGRAMS))]
+    compiled = compile_once(lowered)
     results = jax.tree.structure(shapes)
     return lambda *xs: results.unflatten(compiled(inputs[0], jax.tree.leaves(xs)))
 

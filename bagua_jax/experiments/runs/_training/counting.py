@@ -17,10 +17,10 @@ from bagua_jax import (
     worker_local,
 )
 from bagua_jax._internal import warning
+from bagua_jax._internal.compiling import optimized_text
 from bagua_jax._internal.workarounds import late_devices
 from bagua_jax.experiments.config import Run, _building, _server
 from bagua_jax.experiments.config.messages import describe_exception
-from bagua_jax.experiments.runs._training.compiling import compile_once
 from bagua_jax.experiments.runs._training.devices import MAX_HOST_DEVICES
 from bagua_jax.experiments.runs._training.step import functions, model_state
 from bagua_jax.experiments.tasks import Task
@@ -69,7 +69,7 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | No
         options = {"xla_backend_optimization_level": 0}
         if jax.__version_info__ < (0, 11):  # later versions lack the quicker emitters
             options["xla_cpu_use_fusion_emitters"] = False
-        return compile_once(lowered, host, **options).as_text()
+        return optimized_text(lowered, host, **options)
     except Warning:
         raise
     except Exception as error:

@@ -14,15 +14,15 @@ from bagua_jax import (
     diagnostics,
     worker_local,
 )
+from bagua_jax._internal.compiling import compile_once
+from bagua_jax._internal.compiling import (
+    forget_compiled as forget_compiled,
+)
 from bagua_jax._internal.jaxprs import seeded
 from bagua_jax.experimental import programs
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._training import background, float64
-from bagua_jax.experiments.runs._training.compiling import compile_once
-from bagua_jax.experiments.runs._training.compiling import (
-    forget_compiled as forget_compiled,
-)
 from bagua_jax.experiments.runs._training.counting import WIRE_METRICS, host_text
 from bagua_jax.experiments.runs._training.counting import warmup_steps as warmup_steps
 from bagua_jax.experiments.runs._training.counting import wire_facts as wire_facts

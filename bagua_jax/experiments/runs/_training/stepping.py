@@ -10,12 +10,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from bagua_jax._internal.compiling import compile_once
 from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments._data.feed import Feed, feed
 from bagua_jax.experiments.config import Run, _building, _server
 from bagua_jax.experiments.runs._training import float64
-from bagua_jax.experiments.runs._training.compiling import compile_once
 from bagua_jax.experiments.runs._training.gradients import is_stateful
 from bagua_jax.experiments.runs._training.needs import Needs, needs_of
 from bagua_jax.experiments.runs._training.program import Program

@@ -14,13 +14,13 @@ from jax.core import Tracer
 from jax.extend.core import Literal
 
 from bagua_jax._internal import jaxprs
+from bagua_jax._internal.jaxprs import kinds
 from bagua_jax._internal.jaxprs.rewriting import only_outputs
 
 # Operations that make an update larger or smaller, and those that lose its sign.
 _EVEN = {"abs", "square", "sqrt", "rsqrt", "integer_pow", "pow", "exp"}
 _SCALING = {"mul", "div", "neg", "max", "min", "clamp", "sign", "tanh", "dot_general"}
 _SCALING |= _EVEN
-_KEEPING = {"broadcast_in_dim", "convert_element_type", "pvary", "reshape"}
 
 
 class Stretch(NamedTuple):
@@ -49,6 +49,7 @@ def only_negates(stretch: Stretch) -> bool:
     """Return whether the transforms multiply by -1 and do nothing else."""
     traced = _trace(stretch)
     equations = traced[0].jaxpr.eqns if traced else []
+    equations = [eqn for eqn in equations if not kinds.is_identity(eqn)]
     return bool(equations) and all(
         eqn.primitive.name == "neg" or _factor(eqn) == -1 for eqn in equations
     )
@@ -128,8 +129,9 @@ def _masking(closed: Any) -> set[int]:
     found = set()
     for eqn in closed.jaxpr.eqns:
         name = eqn.primitive.name
-        if name in _KEEPING and is_mask(eqn.invars[0]):
-            values[eqn.outvars[0]] = 1
+        if kinds.is_copy(eqn) or name in kinds.RESHAPES:
+            pairs = zip(eqn.invars, eqn.outvars, strict=False)
+            values.update({new: 1 for old, new in pairs if is_mask(old)})
         elif name == "mul" and any(map(is_mask, eqn.invars)):
             found.add(id(eqn))
     return found
@@ -166,6 +168,8 @@ def _sign_rule(eqn: Any, signs: list[_Sign]) -> list[_Sign]:
         sign if (number := _number(v)) is None else _Sign(False, number < 0)
         for v, sign in zip(eqn.invars, signs, strict=True)
     ]
+    if kinds.is_copy(eqn):
+        return signs
     if name in ("neg", "sub"):
         signs[-1] = signs[-1]._replace(is_negative=not signs[-1].is_negative)
     sign = _join_signs(signs[1:] if name == "select_n" else signs)
@@ -187,6 +191,8 @@ def _move_rule(jaxpr: Any) -> Callable[..., list[frozenset[str]]]:
     masking = _masking(jaxpr)
 
     def rule(eqn, inputs):
+        if kinds.is_copy(eqn):
+            return inputs
         name = eqn.primitive.name
         marks = _union(inputs[1:] if name == "select_n" else inputs)
         if name == "add" and "model" in marks:

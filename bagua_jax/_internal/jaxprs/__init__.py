@@ -1,7 +1,8 @@
 """Inspect and run jaxprs.
 
-:mod:`.forms` reads equations, :mod:`.running` runs them, :mod:`.flow` follows marks
-through them, :mod:`.rewriting` changes them, and :mod:`.collectives` finds collectives.
+:mod:`.forms` reads equations, :mod:`.kinds` classifies them, :mod:`.running` runs them,
+:mod:`.flow` follows marks through them, :mod:`.rewriting` changes them, and
+:mod:`.collectives` finds collectives.
 """
 
 from bagua_jax._internal.jaxprs.collectives import exchanges, pointless_collective

@@ -5,10 +5,8 @@ from typing import Any
 
 from jax.extend.core import Literal
 
+from bagua_jax._internal.jaxprs import kinds
 from bagua_jax._internal.jaxprs.forms import axes_of, called
-
-# Primitives that name an axis but do not communicate.
-_LOCAL = {"axis_index", "pvary", "pcast"}
 
 
 def exchanges(jaxpr: Any, axes: Sequence[str]) -> bool:
@@ -74,4 +72,5 @@ def pointless_collective(
 
 def is_collective(eqn: Any, axes: Sequence[str]) -> bool:
     """Return whether an operation communicates over one of these axes."""
-    return eqn.primitive.name not in _LOCAL and not set(axes).isdisjoint(axes_of(eqn))
+    is_silent = eqn.primitive.name in kinds.SILENT
+    return not is_silent and not set(axes).isdisjoint(axes_of(eqn))

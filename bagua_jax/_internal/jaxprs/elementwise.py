@@ -1,14 +1,8 @@
-"""Tell operations that treat each element alone. Those that are not listed may not."""
+"""Tell whether an optimizer treats each element alone."""
 
 from typing import Any
 
-from bagua_jax._internal.jaxprs import forms
-
-ELEMENTWISE = frozenset(
-    "abs add add_any and clamp convert_element_type copy div eq exp expm1 ge gt "
-    "integer_pow is_finite le log log1p logistic lt max min mul ne neg not or pcast "
-    "pow pvary reduce_precision rsqrt select_n sign sqrt square sub tanh".split()
-)
+from bagua_jax._internal.jaxprs import forms, kinds
 
 
 def is_elementwise(jaxpr: Any) -> bool:
@@ -18,7 +12,7 @@ def is_elementwise(jaxpr: Any) -> bool:
         if isinstance(form := forms.nested(eqn), forms.Call | forms.Cond):
             if not all(is_elementwise(body.jaxpr) for body in form.bodies):
                 return False
-        elif name not in ELEMENTWISE and not (
+        elif name not in kinds.ARITHMETIC and not (
             reads_scalars
             and (name == "broadcast_in_dim" or not _has_arrays(eqn.outvars))
         ):

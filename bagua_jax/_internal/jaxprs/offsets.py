@@ -8,17 +8,13 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax._internal.jaxprs.running import evaluate
 
 _UNKNOWN = math.inf
 _SIGNS = {"add": (1, 1), "sub": (1, -1), "neg": (-1,)}
-_COPIES = frozenset(
-    "broadcast_in_dim concatenate convert_element_type copy dynamic_slice "
-    "dynamic_update_slice gather name pad pcast pvary reduce_precision reshape rev "
-    "select_n slice split squeeze stack stop_gradient transpose unstack".split()
-)
+_KEEP_OFFSET = kinds.MOVES | {"select_n"}
 
 
 def sends_only_differences(jaxpr: Any, axis: str) -> bool:
@@ -41,7 +37,7 @@ def sends_only_differences(jaxpr: Any, axis: str) -> bool:
                 return [_common(same) for same in zip(*results, strict=True)]
         if is_collective(eqn, [axis]):
             sent.update(marks)
-        if eqn.primitive.name == "optimization_barrier":
+        if kinds.is_copy(eqn):
             return marks
         return [_of_result(eqn.primitive.name, marks)] * len(eqn.outvars)
 
@@ -52,7 +48,7 @@ def sends_only_differences(jaxpr: Any, axis: str) -> bool:
 def _of_result(name: str, marks: Sequence[float]) -> float:
     if name in _SIGNS and _UNKNOWN not in marks:
         return sum(sign * mark for sign, mark in zip(_SIGNS[name], marks, strict=True))
-    if name not in _COPIES and any(marks):
+    if name not in _KEEP_OFFSET and any(marks):
         return _UNKNOWN
     return _common(marks)
 

@@ -14,22 +14,14 @@ import numpy as np
 from jax.core import Tracer
 from jax.extend.core import JaxprEqn, Literal
 
-from bagua_jax._internal.jaxprs import forms
-from bagua_jax._internal.jaxprs.elementwise import ELEMENTWISE
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.jaxprs.rewriting import without_dead_code
 from bagua_jax._internal.jaxprs.running import at_line_of, describe
 
 # These cannot combine samples without changing the length of their axis, or losing it.
-_TOLD_BY_SHAPES = ELEMENTWISE | frozenset(
-    "acos acosh argmax argmin asin asinh atan atan2 atanh bitcast_convert_type "
-    "broadcast_in_dim cbrt ceil complex concatenate conj cos cosh device_put digamma "
-    "dot_general dynamic_slice dynamic_update_slice erf erf_inv erfc exp2 floor imag "
-    "lgamma log2 name optimization_barrier polynomial real reduce reduce_and "
-    "reduce_max reduce_min reduce_or reduce_prod reduce_sum rem round "
-    "sharding_constraint shift_left shift_right_arithmetic shift_right_logical sin "
-    "sinh slice split squeeze stack stop_gradient tan tile transpose "
-    "unstack xor".split()
-)
+# The moves that can do so have a rule in `_spares` or `_keeps_apart`.
+_TOLD_BY_SHAPES = kinds.ELEMENTWISE | kinds.REDUCTIONS | kinds.MOVES
+_TOLD_BY_SHAPES |= {"bitcast_convert_type", "dot_general"}
 _BY_SIZE = "its program depends on the number of samples"
 
 
@@ -115,7 +107,7 @@ def _shapes(eqn: JaxprEqn) -> list[tuple[int, ...]]:
 def _keeps_apart(whole: JaxprEqn, part: JaxprEqn) -> bool:
     """Return whether a single operation leaves each sample in its place, and alone."""
     shapes, smaller = _shapes(whole), _shapes(part)
-    if shapes == smaller:
+    if shapes == smaller or kinds.is_copy(whole):
         return True
     if [*map(len, shapes)] != [*map(len, smaller)]:
         return False
@@ -150,14 +142,9 @@ def _spares(eqn: JaxprEqn, operand: int, axis: int) -> bool:
         case "conv_general_dilated":
             is_batch = (operand, axis) == (0, params["dimension_numbers"].lhs_spec[0])
             return is_batch and params["batch_group_count"] == 1
-        case (
-            "reduce_window"
-            | "reduce_window_max"
-            | "reduce_window_min"
-            | "reduce_window_sum"
-        ):
+        case name if name in kinds.WINDOWS:
             return params["window_dimensions"][axis] == 1
-        case "cumsum" | "cumprod" | "cummax" | "cummin" | "cumlogsumexp" | "top_k":
+        case name if name in kinds.CUMULATIVE or name == "top_k":
             return axis != params["axis"]
         case "sort":
             return axis != params["dimension"]

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 
 from bagua_jax._internal import replication
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.jaxprs.collectives import exchanges
 from bagua_jax._internal.jaxprs.running import apply, evaluate, rebuild
 
@@ -62,7 +62,7 @@ def eval_varying(closed: Any, arguments: Sequence[Any], axes: tuple[str, ...]) -
 
     def equation(eqn, inputs):
         inputs, form = varying(inputs), forms.nested(eqn)
-        if eqn.primitive.name == "pvary":  # the inputs vary over `axes` already
+        if eqn.primitive.name in kinds.RETYPINGS:  # the inputs already vary over `axes`
             return replication.worker_local(inputs, forms.axes_of(eqn))
         if isinstance(form, forms.Call | forms.Scan | forms.While | forms.Cond):
             return rebuild(form, run, inputs)

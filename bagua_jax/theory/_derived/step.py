@@ -15,7 +15,7 @@ import numpy as np
 from jax.core import eval_jaxpr
 
 from bagua_jax._internal.extra_args import extra_args
-from bagua_jax._internal.jaxprs import draws, forms, rewriting
+from bagua_jax._internal.jaxprs import draws, forms, kinds, rewriting
 from bagua_jax._internal.workarounds.numpy_constants import without_float64
 from bagua_jax.theory._by_name import AXIS, update
 from bagua_jax.theory._derived.rows import Rows
@@ -29,8 +29,6 @@ ROUNDED_CONSTANTS = (
     "exactly 1. Mix differences, as in x + W @ (others - x), or keep the weights in "
     "NumPy's float64"
 )
-
-_COMPARISONS = "lt", "le", "gt", "ge", "eq", "ne"
 
 
 class NoPredictionError(ValueError):
@@ -210,7 +208,9 @@ class Step:
         With ``compared``, leave out the literals that no comparison reads.
         """
         eqns = equations(self._body.jaxpr)
-        eqns = (e for e in eqns if not compared or e.primitive.name in _COMPARISONS)
+        eqns = (
+            e for e in eqns if not compared or e.primitive.name in kinds.COMPARISONS
+        )
         atoms = (v for eqn in eqns for v in eqn.invars)
         values = [*(v.val for v in atoms if hasattr(v, "val")), *self._body.consts]
         found = set()

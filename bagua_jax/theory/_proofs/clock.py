@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax._internal.jaxprs import forms, running
+from bagua_jax._internal.jaxprs import forms, kinds, running
 from bagua_jax.theory._derived.step import NoPredictionError
 from bagua_jax.theory._proofs import blocks, coins, loops, operations
 from bagua_jax.theory._proofs.blocks import Blocks
@@ -46,7 +46,7 @@ _FRESH = math.inf
 _OF_KEYS = "random_clone", "random_split", "random_unwrap", "random_wrap"
 _LAST_COUNTS = 2**31 - 1, 2**32 - 1, 2**63 - 1  # optax's counters stop here
 _MAX_DRIFT = 1024  # a number that grows faster may be a hash, which overflows
-_ORDERS = "lt", "le", "gt", "ge", "eq", "ne", "min", "max", "sign"
+_ORDERS = kinds.COMPARISONS | {"min", "max", "sign"}
 
 
 class _Value(NamedTuple):

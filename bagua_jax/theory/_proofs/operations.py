@@ -7,7 +7,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from bagua_jax._internal.jaxprs import elementwise, running
+from bagua_jax._internal.jaxprs import kinds, running
 from bagua_jax.theory._derived.step import NoPredictionError
 from bagua_jax.theory._proofs import blocks
 from bagua_jax.theory._proofs.blocks import UNLIKE, Blocks
@@ -92,7 +92,7 @@ def _on_blocks(eqn: Any, inputs: list[Any]) -> list[Blocks]:
     if not inputs:  # it numbers the coordinates
         raise NoPredictionError(UNLIKE)
     x, *others = xs = [*map(Blocks.of, inputs)]
-    if name in elementwise.ELEMENTWISE:
+    if name in kinds.ARITHMETIC:
         xs = [each.broadcast(shape, range(len(each.edges))) for each in xs]
         return [blocks.combined(lambda *a: np.asarray(_on_arrays(eqn, a)[0]), xs)]
     match name:
@@ -126,7 +126,7 @@ def _on_blocks(eqn: Any, inputs: list[Any]) -> list[Blocks]:
             return [stacked([x.part(axis, *s).summed([axis]) for s in spans], axis)]
         case "gather":
             return [_windows(x, others[0].dense(), params["slice_sizes"], params)[2]]
-        case "scatter" | "scatter-add" | "scatter_add":
+        case "scatter" | "scatter-add":
             return [
                 _scatter(x, others[0].dense(), others[1], params, name != "scatter")
             ]

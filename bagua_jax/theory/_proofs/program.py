@@ -17,22 +17,18 @@ from jax.interpreters import ad, batching
 
 from bagua_jax import compressors, primitives
 from bagua_jax._internal.extra_args import extra_args
-from bagua_jax._internal.jaxprs import flow, forms, running
+from bagua_jax._internal.jaxprs import flow, forms, kinds, running
 from bagua_jax.theory._by_name import AXIS, update
 from bagua_jax.theory._derived.step import NoPredictionError, prune
 from bagua_jax.theory._proofs import coins
 
-COPIES = frozenset("copy copy_p device_put name stop_gradient".split())
-MOVES = COPIES | frozenset(
-    "broadcast_in_dim reshape rev slice split squeeze tile transpose unstack".split()
-)
+COPIES = kinds.ALIASES | {"device_put", "stop_gradient"}
+MOVES = COPIES | kinds.RESHAPES | kinds.REORDERINGS | kinds.SLICES
 """Operations that only rearrange one array."""
 
 # These are linear in all of their float inputs together. Data is always float.
-_SUMS = MOVES | frozenset(
-    "add add_any concatenate cumsum dynamic_slice dynamic_update_slice gather neg pad "
-    "psum reduce_sum scatter scatter-add scatter_add select_n stack sub".split()
-)
+_SUMS = COPIES | kinds.MOVES | kinds.SIGNED_SUMS
+_SUMS |= {"cumsum", "psum", "reduce_sum", "scatter", "scatter-add", "select_n"}
 
 ORACLE = Primitive("oracle")
 """``worker, key, *arrays -> arrays``: the leaves of a gradient, or a compressed vector.

@@ -10,9 +10,6 @@ from typing import Any
 
 from bagua_jax.training._exchange.grid import Rows
 
-CONTRACTIONS = ("dot_general", "conv_general_dilated", "ragged_dot_general")
-"""The products that do the work of a layer."""
-
 _KEEP_RANK = {"slice", "dynamic_slice", "pad", "concatenate", "split", "tile"}
 
 

@@ -24,7 +24,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import jaxprs
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._exchange import (
     choosing,
     dimensions,
@@ -45,7 +45,7 @@ from bagua_jax.training._exchange.grid import Grid, Layout, Rows, in_mesh_of
 from bagua_jax.training._exchange.values import Value, barrier, union
 
 _Layouts = Sequence[Layout | None]
-_KEEP_ZERO = {*weights.COPIES, "broadcast_in_dim", "reshape", "transpose", "pvary"}
+_KEEP_ZERO = weights.COPIES | kinds.RETYPINGS | (kinds.RESHAPES - {"squeeze"})
 
 
 @dataclasses.dataclass(frozen=True)
@@ -166,7 +166,7 @@ class Interpreter:
     def primitive(self, eqn: Any, ins: list[Value], layouts: _Layouts) -> list[Value]:
         """Run an operation unchanged, and compute what is known about its outputs."""
         name, has_rows = eqn.primitive.name, any(v.rows for v in ins)
-        if (name in dimensions.CONTRACTIONS and has_rows) or self.asks_for_whole(eqn):
+        if (name in kinds.CONTRACTIONS and has_rows) or self.asks_for_whole(eqn):
             is_fetched = any(v.weight and v.weight.codec for v in ins)
             ins = [self.whole(v, (eqn, i)) for i, v in enumerate(ins)]
             if is_fetched and has_rows:
@@ -204,7 +204,7 @@ class Interpreter:
             weight = (
                 weights.follow(eqn, known, var) if any(known) and not rows else None
             )
-            if name in dimensions.CONTRACTIONS and self.has_gates:
+            if name in kinds.CONTRACTIONS and self.has_gates:
                 x = self.codecs.probe(x, rows, is_result=True)
             outs.append(Value(x, own, rows, weight, needs | bit, is_data, is_zero))
         if self.is_manual:

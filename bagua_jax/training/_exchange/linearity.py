@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 
 from bagua_jax._internal import jaxprs
-from bagua_jax._internal.jaxprs import forms
-from bagua_jax.training._exchange import dimensions, sums
+from bagua_jax._internal.jaxprs import forms, kinds
+from bagua_jax.training._exchange import sums
 
 _Mark = bool | str
 """Whether a value depends on the source; if not linearly, the operation at fault."""
@@ -33,8 +33,10 @@ def first_nonlinear(closed: Any, source: str, target: str) -> str | None:
         if (name := forms.label(eqn)) in (source, target):
             found.extend(m for m in ins if isinstance(m, str))
             return [name == source]
+        if kinds.is_copy(eqn):
+            return ins
         mark, marked = worst(ins), [i for i, m in enumerate(ins) if m]
-        if mark is True and name is None:
+        if mark is True:
             if not set(marked) <= set(sums.linear_operands(eqn, marked)):
                 mark = jaxprs.describe(eqn)()
         return [mark] * len(eqn.outvars)
@@ -70,11 +72,11 @@ def has_factor(closed: Any, candidates: Sequence[int], count: int) -> bool:
         if isinstance(form, forms.Known):
             return jaxprs.settle(form, marks, join, run)[1]
         name, mark = eqn.primitive.name, everything
-        if name in ("mul", *dimensions.CONTRACTIONS):
+        if name in ("mul", *kinds.CONTRACTIONS):
             mark = marks[0] & marks[1]
-        elif name == "optimization_barrier":
+        elif kinds.is_copy(eqn):
             return marks
-        elif name in ("get", "pvary", "select_and_scatter_add") or sums.is_psum(eqn):
+        elif name in ("get", "select_and_scatter_add") or sums.is_psum(eqn):
             mark = marks[0]
         elif linear := sums.linear_operands(eqn, ()):
             mark = join(marks[i] for i in linear)

@@ -3,14 +3,14 @@
 from collections.abc import Sequence
 from typing import Any
 
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
+from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax.training._exchange import dimensions
 from bagua_jax.training._exchange.crossings import bytes_of
 from bagua_jax.training._exchange.dimensions import shape_of
 from bagua_jax.training._exchange.grid import Grid
 from bagua_jax.training._exchange.values import Value
 
-_SILENT = ("axis_index", "pvary", "pcast")  # they name an axis, and send nothing
 # XLA runs these on all rows on every worker.
 _NOT_PARTITIONED = ("ffi_call", "fft", "top_k")
 
@@ -76,7 +76,7 @@ def is_repeated(eqn: Any, ins: Sequence[Value]) -> bool:
 
 def of_collective(eqn: Any, grid: Grid) -> int:
     """Count a collective of the user's own ``shard_map``."""
-    if eqn.primitive.name in _SILENT or not set(forms.axes_of(eqn)) & set(grid.axes):
+    if not is_collective(eqn, grid.axes):
         return 0
     is_reduction = eqn.primitive.name.startswith(("psum", "pmax", "pmin"))
     return max(bytes_of(*eqn.invars), bytes_of(*eqn.outvars)) * (1 + is_reduction)
@@ -85,5 +85,5 @@ def of_collective(eqn: Any, grid: Grid) -> int:
 def may_differ(eqn: Any) -> bool:
     """Return whether, in a ``shard_map``, equal inputs may give unequal results."""
     if forms.axes_of(eqn):
-        return eqn.primitive.name not in ("pvary", "pcast", "psum", "psum_invariant")
+        return eqn.primitive.name not in kinds.RETYPINGS | kinds.PSUMS
     return bool(eqn.effects) or forms.nested(eqn) is not None

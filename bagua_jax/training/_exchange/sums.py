@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
 from bagua_jax._internal import jaxprs
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.primitives import collectives
 from bagua_jax.training._exchange import dimensions, weights
 from bagua_jax.training._exchange.dimensions import shape_of
@@ -25,15 +25,13 @@ _LINEAR = {
     **dict.fromkeys(
         (
             *weights.COPIES,
-            *("neg", "div", "real", "imag", "conj", "reduce_sum", "cumsum", "fft"),
-            *("transpose", "reshape", "squeeze", "broadcast_in_dim", "rev", "tile"),
-            *("slice", "dynamic_slice", "split", "unstack", "gather", "stop_gradient"),
+            *(kinds.RESHAPES | kinds.REORDERINGS | kinds.SLICES | kinds.LOOKUPS),
+            *("div", "real", "imag", "conj", "reduce_sum", "cumsum", "fft"),
+            "stop_gradient",
         ),
         slice(0, 1),
     ),
-    **dict.fromkeys(
-        ("add", "add_any", "sub", "concatenate", "stack", "pad", "complex"), slice(None)
-    ),
+    **dict.fromkeys(kinds.SIGNED_SUMS | kinds.JOINS | {"complex"}, slice(None)),
     "dynamic_update_slice": slice(0, 2),
     "select_n": slice(1, None),
     "scatter-add": slice(0, 3, 2),
@@ -195,7 +193,7 @@ class Sums:
         having = {i: v.terms for i, v in enumerate(ins) if v.terms}
         if not having or not all(map(is_inexact, eqn.outvars)):
             return None
-        if name in (*weights.PLACEMENTS, "pvary"):
+        if name in kinds.PLACEMENTS | kinds.RETYPINGS:
             return [self._placed(eqn, having[0])] if len(ins) == 1 else None
         linear = linear_operands(eqn, list(having))
         factors = [v for i, v in enumerate(ins) if i not in linear]
@@ -296,4 +294,4 @@ def _rounds_coarsely(eqn: Any) -> bool:
 
 def is_psum(eqn: Any) -> bool:
     """Return whether an equation sums over mapped axes."""
-    return eqn.primitive.name in ("psum", "psum_invariant")
+    return eqn.primitive.name in kinds.PSUMS

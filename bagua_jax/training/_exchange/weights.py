@@ -15,21 +15,17 @@ from typing import Any
 import numpy as np
 from jax.extend.core import Literal
 
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.compressors import Compressor
 from bagua_jax.training._exchange import dimensions
 from bagua_jax.training._exchange.dimensions import shape_of
 from bagua_jax.training._exchange.grid import Layout
 
-PLACEMENTS = {"sharding_constraint", "reshard", "device_put", "layout_constraint"}
-"""Primitives that only say where an array is stored."""
+COPIES = kinds.PLACEMENTS | kinds.ALIASES | kinds.ROUNDINGS
+"""The copies that all rules of the exchange follow; the others have their own rules."""
 
-COPIES = {*PLACEMENTS, "convert_element_type", "copy", "name", "reduce_precision"}
-"""Primitives whose output is their input, up to rounding."""
-
-_VIEWS = {*COPIES, "stop_gradient", "transpose", "squeeze", "reshape"}
-_VIEWS |= {"slice", "dynamic_slice", "gather", "split", "unstack", "broadcast_in_dim"}
-_SUMS = {"add", "add_any", "sub", "neg", "mul", "div", "select_n"}
+_VIEWS = COPIES | kinds.RESHAPES | kinds.SLICES | kinds.LOOKUPS | {"stop_gradient"}
+_SUMS = kinds.SIGNED_SUMS | {"mul", "div", "select_n"}
 _UPDATES = {"scatter-add", "dynamic_update_slice"}
 
 

@@ -13,14 +13,12 @@ import numpy as np
 from jax.dtypes import float0
 
 from bagua_jax._internal import jaxprs, warning
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._local import marks
 from bagua_jax.training._local.batches import Input
 
 # The result of these primitives is a sum if an input is one.
-_KEEP_SUMS = {"add", "add_any", "sub", "neg", "transpose", "convert_element_type"}
-_KEEP_SUMS |= {"reshape", "squeeze", "sharding_constraint", "reshard", "pvary"}
-_KEEP_SUMS |= {"psum", "psum_invariant", "mul"}
+_KEEP_SUMS = kinds.SIGNED_SUMS | kinds.RESHAPES | kinds.PSUMS | {"mul"}
 _DIVIDES = "divides a sum by"
 
 
@@ -101,6 +99,8 @@ def _uses(closed: Any, sizes: set[int]) -> dict[_Use, set[_Case]]:
                     ]
                 if len(outputs) == len(eqn.outvars):
                     return outputs
+            if kinds.is_copy(eqn):
+                return values
             if (use := _use(eqn, values, sizes)) is not None:
                 verb, constant, case = use
                 key = _Use(marks.line(eqn) or caller, verb, constant)
@@ -153,7 +153,7 @@ def _value(name: str, eqn: Any, values: Sequence[Any]) -> _Sum | float | None:
         axes = eqn.params["dimension_numbers"][0][0] if axes is None else axes
         terms = math.prod(eqn.invars[0].aval.shape[d] for d in axes)
         return _Sum(terms, "transpose(" in str(eqn.source_info.name_stack))
-    if name in ("convert_element_type", "broadcast_in_dim", "pvary"):
+    if name == "broadcast_in_dim":
         return values[0]
     sums = [value for value in values if isinstance(value, _Sum)]
     return max(sums) if sums and name in _KEEP_SUMS else None

@@ -14,11 +14,10 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.primitives import collectives
 from bagua_jax.training._local import placing
 
-_SUMS = ("psum", "psum_invariant")
 _GATHERS = ("all_gather", "all_gather_invariant")
 _Cut = tuple[int, int] | None  # the dimension and the blocks for `placing.split`
 
@@ -119,7 +118,8 @@ def _rows_may_be_reordered(
             return False
         for eqn in (e for top in jaxpr.eqns for e in (top, *forms.equations_in(top))):
             name, axes = eqn.primitive.name, set(forms.axes_of(eqn))
-            is_harmless = name == "pvary" or (name in _SUMS and group <= axes)
+            is_whole_sum = name in kinds.PSUMS and group <= axes
+            is_harmless = is_whole_sum or name in kinds.RETYPINGS
             if group & axes and not is_harmless:
                 return False
     return True
@@ -132,11 +132,11 @@ def collective(eqn: Any, xs: list, vmaps: Mapping[str, str]) -> list | None:
         ValueError: if JAX cannot run it over a ``vmap`` and another axis at once.
     """
     name, params = eqn.primitive.name, dict(eqn.params)
-    if name == "pvary":  # types of varying values are not checked in here
+    if name in kinds.RETYPINGS:  # types of varying values are not checked in here
         return xs
     axes = tuple(vmaps.get(axis, axis) for axis in forms.axes_of(eqn))
     inner = tuple(axis for axis in axes if axis in vmaps.values())
-    if name in _SUMS and not params.get("axis_index_groups"):
+    if name in kinds.PSUMS and not params.get("axis_index_groups"):
         outer = tuple(axis for axis in axes if axis not in inner)
         # Sum inside each device first, so that less is sent.
         return [collectives.total(collectives.total(x, inner), outer) for x in xs]

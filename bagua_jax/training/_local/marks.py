@@ -19,6 +19,10 @@ from bagua_jax._internal.jaxprs import forms
 DIFFERS = 1  # between workers
 CHANGES = 2  # from step to step
 
+# Fewer than `kinds.IDENTITIES`: a key that is passed on counts as a constant, so a
+# further member would change the noise of existing programs.
+_PASS_ON = {"copy", "optimization_barrier", "sharding_constraint"}
+
 
 class Draw(NamedTuple):
     """A random draw in the step."""
@@ -160,8 +164,7 @@ def passed_on(closed: Any) -> list[int | None]:
         if isinstance(form, forms.Call) and any(k is not None for k in sources):
             inner = passed_on(form.body)
             return [None if k is None else sources[k] for k in inner]
-        is_identity = name in ("sharding_constraint", "optimization_barrier", "copy")
-        return sources if is_identity else [None] * len(eqn.outvars)
+        return sources if name in _PASS_ON else [None] * len(eqn.outvars)
 
     constants, inputs = [None] * len(jaxpr.constvars), range(len(jaxpr.invars))
     return jaxprs.evaluate(jaxpr, constants, inputs, equation, lambda _: None)

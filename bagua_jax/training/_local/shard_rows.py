@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from bagua_jax._internal import jaxprs, warning
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._exchange import dimensions
 from bagua_jax.training._exchange.dimensions import shape_of
 from bagua_jax.training._exchange.grid import Rows
@@ -24,7 +24,6 @@ from bagua_jax.training.workers import Workers
 _Mark = frozenset[int]
 _NOTHING: _Mark = frozenset()
 _TOTAL: _Mark = frozenset([0])  # a sum or an extreme of one shard's rows
-_EXTREMES = ("reduce_max", "reduce_min", "reduce_and", "reduce_or")
 
 
 class _Map(NamedTuple):
@@ -153,10 +152,12 @@ def _counted_dimensions(body: forms.Body) -> dict[int, _Mark]:
     never = frozenset([-1])  # whether a count is negative, as all indexing asks
 
     def rule(eqn, inputs):
+        if kinds.is_copy(eqn):
+            return inputs
         name, mark = eqn.primitive.name, _NOTHING
         if name == "iota":
             mark = frozenset([0])
-        elif name in ("broadcast_in_dim", "convert_element_type", "pvary", "reshape"):
+        elif name in kinds.RESHAPES - {"transpose"}:
             mark = inputs[0]
         elif name == "lt" and inputs[0] and getattr(eqn.invars[1], "val", 1) == 0:
             mark = never
@@ -189,7 +190,7 @@ def _rows_in_indices(eqn: Any, inputs: list[_Mark], counted: _Mark) -> list[_Mar
 def _follow(eqn: Any, inputs: list[_Mark], axes: set[str]) -> list[_Mark] | None:
     """Return the marks of an operation's outputs; ``None`` if it combines rows."""
     name, count = eqn.primitive.name, len(eqn.outvars)
-    if name in ("pvary", "ppermute", "optimization_barrier") or name.startswith("psum"):
+    if kinds.is_copy(eqn) or name == "ppermute" or name.startswith("psum"):
         is_complete = name.startswith("psum") and axes <= {*forms.axes_of(eqn)}
         return [_NOTHING] * count if is_complete else inputs
     if not any(inputs) or not count or axes & {*forms.axes_of(eqn)}:
@@ -206,7 +207,7 @@ def _follow(eqn: Any, inputs: list[_Mark], axes: set[str]) -> list[_Mark] | None
     if totals:
         is_linear = {*totals} <= {*linear_operands(eqn, totals)}
         return [_TOTAL] * count if is_linear and (is_summed or not rows) else None
-    if is_summed or (name in _EXTREMES and rows[0][1] in eqn.params["axes"]):
+    if is_summed or (name in kinds.EXTREMES and rows[0][1] in eqn.params["axes"]):
         return [_TOTAL]
     if any(dimensions.mixes_rows(eqn, i, Rows(dim)) for i, dim in rows):
         return None

@@ -19,11 +19,10 @@ from jax.dtypes import float0
 
 from bagua_jax._internal import jaxprs, warning
 from bagua_jax._internal.complex_pairs import is_complex
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._local import trees
 
-_SAME = {"copy", "sharding_constraint", "reshard", "device_put", "reduce_precision"}
-_SAME |= {"optimization_barrier", "stop_gradient", "name"}
+_SAME = kinds.IDENTITIES | {"reduce_precision"}
 # Every gradient of a model passes one of these, and the update of an optimizer none.
 _CONTRACTING = ("dot_general", "ragged_dot", "conv_", "reduce_", "gather", "scatter")
 _MOST_TERMS = 32

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from bagua_jax._internal import jaxprs
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._local import trees
 
 _WRITES = "dynamic_update_slice", "scatter", "concatenate"
@@ -83,7 +83,7 @@ class _Reader:
                 return self.run(form.body, form.inputs_of(form.body, xs))
             case forms.Cond():
                 return [*map(_union, *(self.run(x, xs[1:]) for x in form.bodies))]
-        if eqn.primitive.name == "optimization_barrier":
+        if kinds.is_identity(eqn):
             return xs
         result = self._result(eqn.primitive.name, xs)
         return [result if _is_float(var) else Uses() for var in eqn.outvars]

@@ -17,7 +17,7 @@ from jax import lax
 from jax.sharding import NamedSharding
 
 from bagua_jax._internal import jaxprs
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._local import forks, inner_maps, placing, trees
 from bagua_jax.training._local.marks import Flow
 from bagua_jax.training._per_worker import meshes
@@ -135,7 +135,7 @@ def _has_constraint(body: forms.Body) -> bool:
     """Return whether a body may constrain a sharding inside of this worker."""
     inside = (e for eqn in body.jaxpr.eqns for e in (eqn, *forms.equations_in(eqn)))
     return bool(jax.sharding.get_abstract_mesh().auto_axes) and any(
-        e.primitive.name in ("sharding_constraint", "reshard", "device_put")
+        e.primitive.name in kinds.SHARDINGS
         or any(map(_is_on_mesh, getattr(forms.nested(e), "out_shardings", ())))
         for e in inside
     )

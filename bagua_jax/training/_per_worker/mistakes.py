@@ -16,12 +16,11 @@ from jax.extend.core import Literal
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import jaxprs, replication, warning
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._per_worker.specs import batch_axis, leaf_names, spec_leaves
 
 _LOSS_MARK = "bagua_jax.loss"
-_PASS_THROUGH = {"broadcast_in_dim", "convert_element_type", "copy", "neg"}
-_PASS_THROUGH |= {"pcast", "pvary", "reshape", "squeeze", "stop_gradient"}
+_PASS_THROUGH = kinds.RESHAPES | {"neg"}
 
 _GLOBAL_FIX = (
     "or keep the loss of the global batch under your own jax.jit, with "
@@ -187,8 +186,8 @@ def _find_producer(jaxpr: Any, v: Any) -> tuple[Any, Any, Any]:
         eqn = next((eqn for eqn in jaxpr.eqns if v in eqn.outvars), None)
         if eqn is None:
             break
-        if eqn.primitive.name in _PASS_THROUGH or forms.label(eqn) is not None:
-            v = eqn.invars[0]
+        if eqn.primitive.name in _PASS_THROUGH or kinds.is_copy(eqn):
+            v = eqn.invars[eqn.outvars.index(v)]
         elif isinstance(form := forms.nested(eqn), forms.Call) and form.is_plain:
             jaxpr = form.body.jaxpr
             v = jaxpr.outvars[eqn.outvars.index(v)]
@@ -243,7 +242,7 @@ class _LossFinder:
                 source = source._replace(is_own=True)
             if forms.is_generator(eqn) and not source.is_own:
                 source = source._replace(is_drawn=self._draws_per_row(eqn))
-            outs = [source] * len(eqn.outvars)
+            outs = reads if kinds.is_copy(eqn) else [source] * len(eqn.outvars)
             for inner in jaxprs.called(eqn):
                 outs = self._walk_inner(eqn, inner, reads, outs)
             known.update(zip(eqn.outvars, outs, strict=True))

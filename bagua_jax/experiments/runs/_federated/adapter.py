@@ -18,6 +18,7 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from bagua_jax._internal import jaxprs
+from bagua_jax._internal.jaxprs import kinds
 from bagua_jax._internal.jaxprs.weighting import with_weights
 from bagua_jax._internal.local_steps import (
     ClientFacts,
@@ -281,8 +282,10 @@ def _join(marks: Sequence[frozenset[str]]) -> frozenset[str]:
 
 
 def _units(eqn: JaxprEqn, marks: list[frozenset[str]]) -> list[frozenset[str]]:
+    if kinds.is_copy(eqn):
+        return marks
     name = eqn.primitive.name
-    is_ratio = name in ("lt", "le", "gt", "ge", "eq", "ne", "div", "rem", "sub", "min")
+    is_ratio = name in kinds.COMPARISONS | {"div", "rem", "sub", "min"}
     if is_ratio and {*marks} == {_COUNT, _STEPS}:
         raise ValueError(
             "it compares its counter with local_steps, but with local_epochs the "
@@ -294,7 +297,7 @@ def _units(eqn: JaxprEqn, marks: list[frozenset[str]]) -> list[frozenset[str]]:
             "Use client.steps."
         )
     mark = _join(marks[1:] if name == "select_n" else marks)
-    keeps_unit = name in ("add", "sub", "convert_element_type", "select_n")
+    keeps_unit = name in ("add", "sub", "select_n")
     if name in ("random_fold_in", "random_seed") and _COUNT in marks:
         mark = _NOISE
     elif mark and not keeps_unit and (name, mark) != ("mul", _STEPS):

@@ -25,9 +25,8 @@ from typing import Any
 import jax
 
 from bagua_jax._internal import jaxprs, replication
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.workarounds import ties
-from bagua_jax.training._exchange.dimensions import CONTRACTIONS
 from bagua_jax.training._exchange.grid import for_this_mesh, in_mesh_of
 from bagua_jax.training._exchange.pipeline.messages import (
     BEGIN,
@@ -147,7 +146,7 @@ def _ties(
             sends.append((work[eqn.outvars[0]], k))
         elif kind_of(eqn) == FETCH:
             fetches.append(k)
-        elif eqn.primitive.name in CONTRACTIONS and variables(eqn.invars[:2]):
+        elif eqn.primitive.name in kinds.CONTRACTIONS and variables(eqn.invars[:2]):
             products.append(k)
         elif eqn.primitive is probe_p and not eqn.params["is_result"]:
             probes.append(k)

@@ -7,10 +7,9 @@ import jax
 import numpy as np
 from jax.extend.core import Literal
 
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.workarounds import ties
 from bagua_jax.training._exchange import discarded
-from bagua_jax.training._exchange.dimensions import CONTRACTIONS
 
 SEND, FETCH = "send_gradients", "fetch_weights"
 """The kinds of messages. They are also the names of their calls in the program."""
@@ -82,7 +81,7 @@ def is_work(eqn: Any) -> bool:
     if kind_of(eqn):
         return False
     return any(
-        e.primitive.name in CONTRACTIONS
+        e.primitive.name in kinds.CONTRACTIONS
         or isinstance(forms.nested(e), forms.Kernel)
         or forms.has_effects(e)
         for e in (eqn, *forms.equations_in(eqn))

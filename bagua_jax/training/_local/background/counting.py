@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-CASTS = ("pvary", "pcast")  # they change only the type
+from bagua_jax._internal.jaxprs import kinds
 
 # The operations that usually see a counter itself. All others run in JAX, once for each
 # value; after a remainder or a comparison these repeat.
@@ -30,7 +30,7 @@ _IN_NUMPY: dict[str, Callable[..., Any]] = {
     "and": np.bitwise_and,
     "or": np.bitwise_or,
     "select_n": lambda which, *cases: np.choose(which.astype(int), cases),
-} | dict.fromkeys((*CASTS, "convert_element_type", "copy"), lambda x: x)
+} | dict.fromkeys((*kinds.RETYPINGS, "convert_element_type", "copy"), lambda x: x)
 
 
 def is_countable(dtype: Any) -> bool:

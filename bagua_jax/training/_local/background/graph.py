@@ -12,9 +12,8 @@ import numpy as np
 from jax import lax
 
 from bagua_jax._internal import jaxprs, replication
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.jaxprs.collectives import is_collective
-from bagua_jax._internal.jaxprs.elementwise import ELEMENTWISE
 from bagua_jax.training._local.background import counting
 from bagua_jax.training._per_worker import meshes
 
@@ -119,7 +118,7 @@ class Graph:
         if not mask.is_known or not mask.reads or (no.is_known and yes.is_known):
             return None
         is_by_row = True
-        while mask.op and mask.op.name in ("broadcast_in_dim", *counting.CASTS):
+        while mask.op and mask.op.name in ("broadcast_in_dim", *kinds.RETYPINGS):
             is_by_row &= mask.op.params.get("broadcast_dimensions", (0,))[:1] == (0,)
             mask = mask.op.inputs[0]
         if np.prod(mask.shape) > _LARGEST_MASK:
@@ -143,7 +142,7 @@ class Graph:
             return done.get(x, x)
         op, rows = x.op, range(x.shape[0])[at]
         shapes = {y.shape for y in op.inputs} if op else set()
-        if op and op.name in ELEMENTWISE and shapes <= {(), x.shape}:
+        if op and op.name in kinds.ARITHMETIC and shapes <= {(), x.shape}:
             parts = [self._right_in(at, y, done) for y in op.inputs]
             done[x] = self._add(op.name, op.run, parts, x)
             return done[x]

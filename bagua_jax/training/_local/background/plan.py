@@ -22,7 +22,7 @@ import numpy as np
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import replication
-from bagua_jax._internal.jaxprs.elementwise import ELEMENTWISE
+from bagua_jax._internal.jaxprs import kinds
 from bagua_jax._internal.workarounds import fusion
 from bagua_jax.training._local import by_node, placing, transfers
 from bagua_jax.training._local.background import graph
@@ -262,7 +262,7 @@ def _is_cut(x: Value, place: int) -> bool:
     """Return whether a value is a part of arrays in one place, and cheap there."""
     if x.op is None or x.op.name != "slice" or x.reads != place or x.is_known:
         return False
-    return all(op.name in ELEMENTWISE for op in graph.needed(x.op.inputs)[1])
+    return all(op.name in kinds.ARITHMETIC for op in graph.needed(x.op.inputs)[1])
 
 
 def _bytes(x: Value) -> int:

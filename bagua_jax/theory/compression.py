@@ -3,6 +3,7 @@
 import math
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
 
 from bagua_jax.compressors import Compressor
@@ -29,7 +30,7 @@ class Constants(NamedTuple):
 
     Attributes:
         omega: :math:`E\|C(x) - x\|^2 \le \omega \|x\|^2` for unbiased compressors;
-            ``None`` for others.
+            ``None`` for others, and if the compressor does not state it.
         delta: :math:`E\|C(x) - x\|^2 \le (1 - \delta) \|x\|^2`; for an unbiased one,
             after scaling by 1/(1 + omega). ``None`` if no bound is known.
         bits_per_element: payload bits per element.
@@ -46,12 +47,7 @@ class Constants(NamedTuple):
 
 def payload_bytes(compressor: Compressor, d: int) -> int:
     """Return the payload bytes for d float32 elements."""
-    return compressor.facts.payload_bytes(_ShapeDtype((d,)))
-
-
-class _ShapeDtype(NamedTuple):
-    shape: tuple[int, ...]
-    dtype: Any = np.dtype(np.float32)
+    return compressor.facts.payload_bytes(jax.ShapeDtypeStruct((d,), np.float32))
 
 
 def constants(compressor: Compressor, d: int) -> Constants:
@@ -68,7 +64,6 @@ def constants(compressor: Compressor, d: int) -> Constants:
     """
     facts = compressor.facts
     omega = facts.omega(d) if facts.unbiased and facts.omega else None
-    omega = 0.0 if facts.unbiased and facts.omega is None else omega
     delta = facts.delta(d) if facts.delta else None
     if delta is None and omega is not None:
         delta = scaled_delta(omega)
@@ -189,6 +184,10 @@ def message(compressor: Compressor | None, d: int) -> Message:
         )
     if facts.omega is not None:
         return Message(1.0, facts.omega(d), facts.linear)
-    assert facts.delta is not None
+    if facts.unbiased or facts.delta is None:
+        raise ValueError(
+            f"theory: {facts.name} does not state its omega, so its second moments are "
+            "unknown. Set omega in its facts."
+        )
     delta = facts.delta(d)
     return Message(delta, delta * (1 - delta), facts.linear)

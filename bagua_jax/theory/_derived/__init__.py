@@ -8,7 +8,7 @@ states of all workers. Its results on unit vectors are its matrix.
 - ``matrices`` reads the matrices, and ``rounds`` computes their second moments;
 - ``rows`` holds the gradients of a loss, and ``minibatches`` their exact noise;
 - ``directions`` reduces a round, and ``stability`` finds its factor and its limit;
-- ``model`` joins these for a learning rate;
+- ``model`` joins these for a learning rate, and ``conditioning`` warns of rounding;
 - ``edge``, ``target`` and ``traffic`` find the largest rate, the steps and the bytes.
 """
 
@@ -21,7 +21,7 @@ import numpy as np
 
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.numpy_constants import enable_x64
-from bagua_jax.theory._derived import edge, rounds, traffic
+from bagua_jax.theory._derived import conditioning, edge, rounds, traffic
 from bagua_jax.theory._derived import target as targets
 from bagua_jax.theory._derived.model import Code, Model
 from bagua_jax.theory._derived.stability import STABLE
@@ -38,6 +38,8 @@ def predictions(
     code: Code, rates: Sequence[float], target: float | None
 ) -> list[Found]:
     """Return the first six fields of a ``Prediction`` for each learning rate."""
+    if doubt := conditioning.doubt(code, rates):  # first, as it may explain a refusal
+        warn(f"predict: {doubt}")
     found = {}
     with reading("predict") as notes:
         for rate in sorted(set(rates), reverse=True):
@@ -50,6 +52,8 @@ def predictions(
             largest = math.nan, math.nan
     results = {}
     for rate, (values, errors, times) in found.items():
+        if not doubt and (doubt := conditioning.doubt_of_floor(code, rate, values[1])):
+            warn(f"predict: {doubt}")
         with enable_x64(False), jax.numpy_rank_promotion("allow"):
             sent = traffic.bytes_per_step(
                 lambda rate=rate: code.make(rate), code.problem.n, code.problem.d, times

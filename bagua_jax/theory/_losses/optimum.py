@@ -56,7 +56,7 @@ def minimize(loss: TracedLoss, data: Columns, x: np.ndarray) -> np.ndarray:
     raise NoPredictionError(
         f"no optimum was found in {_NEWTON_STEPS} steps of Newton's method. The loss "
         "must be smooth at its minimum. If it has none, as on separable classes, add "
-        "a ridge term"
+        "a ridge term. Features should have similar scales"
     )
 
 
@@ -86,5 +86,6 @@ class Curvature:
             raise NoPredictionError(
                 "the optimum is not unique, or does not exist: the mean loss has no "
                 f"positive curvature in {flat} of {len(self._values)} directions. "
-                "Remove dependent features, or add a ridge term for all parameters"
+                "Remove dependent features, centre and scale the others, or add a "
+                "ridge term for all parameters"
             )

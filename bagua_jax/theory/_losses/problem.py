@@ -13,7 +13,7 @@ from jax.core import eval_context
 from bagua_jax._internal import arguments
 from bagua_jax.theory import _derived
 from bagua_jax.theory._derived.rows import Rows
-from bagua_jax.theory._losses import linear, optimum
+from bagua_jax.theory._losses import kinks, linear, optimum
 from bagua_jax.theory._losses.traced import TracedLoss, is_float
 from bagua_jax.theory._losses.vectors import Layout
 
@@ -46,9 +46,13 @@ class LossProblem:
             )
             return value
 
-        on_rows = functools.partial(TracedLoss, flat_loss, self.d, self._columns)
-        self._full = on_rows(self._samples)
-        self._batch = on_rows(batch_size) if batch_size else self._full
+        self._trace = functools.partial(TracedLoss, flat_loss, self.d, self._columns)
+        self._full = self._trace(self._samples)
+        self._batch = self._trace(batch_size) if batch_size else self._full
+        self._traced = {
+            self._samples: self._full,
+            batch_size or self._samples: self._batch,
+        }
 
     def __repr__(self) -> str:
         return (
@@ -59,22 +63,61 @@ class LossProblem:
     @functools.cached_property
     def optimum(self) -> Any:
         """The minimum of the mean loss, like ``params`` in NumPy's float64."""
-        start = self._layout.vectors(self.params, (), "from_loss")
         try:
-            # The first use may be inside of a traced function, such as ``observe``.
-            with eval_context(), _derived.reading("from_loss"):
-                best = optimum.minimize(self._full, self._columns, start)
+            return self._layout.tree(self._minimum.copy())
         except _derived.NoPredictionError as error:
             raise ValueError(f"from_loss: {error}.") from None
-        return self._layout.tree(best)
+
+    @functools.cached_property
+    def _minimum(self) -> np.ndarray:
+        """The optimum [d]; a ``NoPredictionError`` if there is none."""
+        start = self._layout.vectors(self.params, (), "from_loss")
+        # The first use may be inside of a traced function, such as ``observe``.
+        with eval_context(), _derived.reading("from_loss"):
+            return optimum.minimize(self._full, self._columns, start)
+
+    @functools.cached_property
+    def _expansion(self) -> linear.Expansion:
+        """The gradients near a random point, and whether they are linear."""
+        with _derived.reading("predict"):
+            return linear.expand(self._full, self._columns, self.d)
 
     @functools.cached_property
     def _rows(self) -> Rows:
-        """The matrices of the gradient; a ``NoPredictionError`` if it has none."""
+        """The matrices of the gradient; those at the optimum if it is not linear."""
+        near = self._expansion
         with _derived.reading("predict"):
-            return linear.read(
-                self._full, self._batch, self._columns, self.d, self._batch_size
-            )
+            if near.miss:
+                kinks.require_none(self._full, self._columns, self._minimum)
+                whole = linear.of_workers(self._full, self._columns, self._minimum)
+                near = linear.Expansion(self._minimum, whole, near.miss)
+            return linear.read(near, self._batch, self._columns, self._batch_size)
+
+    def _loss_on(self, rows: int) -> TracedLoss:
+        """Return the loss for any number of rows, as it was given.
+
+        Raises:
+            ValueError: if that needs a new trace, and the loss has changed since.
+        """
+        if rows not in self._traced:
+            with eval_context():
+                arguments.require(
+                    self._is_unchanged(),
+                    "from_loss: the loss has changed since this problem was made, so "
+                    f"it only takes batches of {sorted(self._traced)} rows",
+                    rows,
+                    "Call from_loss again.",
+                )
+                self._traced[rows] = self._trace(rows)
+        return self._traced[rows]
+
+    def _is_unchanged(self) -> bool:
+        x = jnp.asarray(np.random.default_rng(0).uniform(0, 0.1, self.d))
+        then, now = (
+            jax.jit(jax.vmap(loss.gradient, (None, 0)))(x, self._columns)
+            for loss in (self._full, self._trace(self._samples))
+        )
+        return np.array_equal(then, now, equal_nan=True)
 
     def _gradient(
         self, x: jax.Array, rows: list[jax.Array], key: jax.Array | None
@@ -93,17 +136,20 @@ def from_loss(
     data: Any,
     batch_size: int | None = None,
 ) -> LossProblem:
-    """Make a problem for ``predict``, ``trajectory`` and ``simulate`` from a loss.
+    """Make a problem for ``predict``, ``simulate`` and ``experiments.run`` from a loss.
 
-    Any loss can be simulated. Predictions need a gradient that is linear in the
-    parameters, as for least squares and ridge regression, and a unique optimum. The
+    Any loss can be simulated and trained. Predictions need a unique optimum. They are
+    exact if the gradient is linear in the parameters, as for least squares. For another
+    smooth loss, such as the logistic one, ``predict`` holds near the optimum. The
     problem keeps the loss and the data as they are at this call.
 
     Args:
         loss: ``loss(params, batch)``, a JAX function that returns one number, usually a
             mean over the rows. A batch is like ``data``, with arrays [rows, ...].
         params: the initial model of every worker, an array or a tree of floats.
-        data: an array [workers, samples, ...], or a tree of such arrays.
+        data: an array [workers, samples, ...], or a tree of such arrays. If workers
+            have unequal numbers of rows, repeat each one's rows up to a common
+            multiple, or cut them to the smallest number.
         batch_size: the number of its own rows that each worker draws in a step, with
             replacement; ``None`` for the full gradient. An algorithm's ``gradient_fn``
             uses the step's batch, and its ``full_gradient_fn`` all of a worker's rows.
@@ -133,6 +179,13 @@ def from_loss(
         arguments.require_integer(
             "from_loss", "batch_size", batch_size, 1, math.inf, cure
         )
+    is_sparse = any(hasattr(a, "todense") for a in jax.tree.leaves(data))
+    arguments.require(
+        not is_sparse,
+        "from_loss: the arrays of data must be dense",
+        "a sparse matrix",
+        "Convert it with np.asarray(a.todense()).",
+    )
     params, data = jax.tree.map(np.array, (params, data))
     leaves = jax.tree.leaves(params)
     arguments.require(
@@ -148,6 +201,17 @@ def from_loss(
         "from_loss: the arrays of data must hold numbers, and begin with the same two "
         "axes [workers, samples]",
         [f"{a.dtype}{list(a.shape)}" for a in columns[:8]],
-        "Split a table with a[: len(a) // n * n].reshape(n, -1, *a.shape[1:]).",
+        _cure_for(data),
     )
     return LossProblem(loss, params, data, batch_size)
+
+
+def _cure_for(data: Any) -> str:
+    """Say how to get arrays [workers, samples, ...] from these."""
+    if any(a.dtype.kind in "OSU" for a in jax.tree.leaves(data)):
+        return "Encode text as numbers, and convert a table with np.asarray(a, float)."
+    return (
+        "Split a table with a[: len(a) // n * n].reshape(n, -1, *a.shape[1:]). Join a "
+        "list of the workers' shards with jax.tree.map(lambda *a: np.stack([x[:m] for "
+        "x in a]), *shards), where m is the number of rows of the smallest."
+    )

@@ -8,6 +8,8 @@ There are four kinds:
 - ``worst_case``, a rate for all smooth, strongly convex losses, proved from the code;
 - constants of compressors (``compression``) and of topologies (``mixing``);
 - bounds from the literature: ``rates``.
+
+``simulate`` measures any algorithm on the same problems.
 """
 
 from bagua_jax.theory import (
@@ -21,6 +23,7 @@ from bagua_jax.theory import (
     scaling,
 )
 from bagua_jax.theory._losses.problem import from_loss
+from bagua_jax.theory._simulation.call import simulate
 from bagua_jax.theory._worst_case import WorstCase, worst_case
 from bagua_jax.theory.datasets import adult, breast_cancer, stored_optimum
 from bagua_jax.theory.predict import (
@@ -51,6 +54,7 @@ __all__ = [
     "quadratic",
     "rates",
     "scaling",
+    "simulate",
     "stored_optimum",
     "trajectory",
     "worst_case",

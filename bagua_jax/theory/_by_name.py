@@ -8,6 +8,7 @@ import optax
 
 from bagua_jax import algorithms
 from bagua_jax._internal.extra_args import starts_from_init, with_known_keywords
+from bagua_jax._internal.partials import unbound
 from bagua_jax._internal.reloading import is_same_function
 from bagua_jax.entries import Entry
 
@@ -48,12 +49,23 @@ def name_of(function: Callable[..., Any]) -> str | None:
 
 def resolve(
     algorithm: str | Callable[..., Any], options: Mapping[str, Any]
-) -> str | Callable[..., Any]:
-    """Replace an ``@algorithm`` function by its name, unless it is a whole ``make``."""
-    if isinstance(algorithm, str) or (name := name_of(algorithm)) is None:
-        return algorithm
-    is_make = entry_of(name).is_optimizer and accepts(algorithm, 0.0, **options)
-    return algorithm if is_make else name
+) -> tuple[str | Callable[..., Any], dict[str, Any]]:
+    """Return the name and all options of an ``@algorithm`` function, or of a partial.
+
+    A name stays as it is, and so does a whole ``make(learning_rate)``.
+    """
+    function, all_options = unbound(algorithm, options)
+    if isinstance(algorithm, str) or (name := name_of(function)) is None:
+        return algorithm, dict(options)
+    awaits_rate = (
+        function is not algorithm
+        and "axis_name" in all_options
+        and not accepts(algorithm, **options)
+    )
+    may_be_whole = entry_of(name).is_optimizer or awaits_rate
+    if may_be_whole and accepts(algorithm, 0.0, **options):
+        return algorithm, dict(options)
+    return name, all_options
 
 
 def accepts(function: Callable[..., Any], /, *args: Any, **keywords: Any) -> bool:

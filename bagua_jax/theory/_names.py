@@ -41,7 +41,7 @@ NOT_LINEAR = {
 
 
 def read(
-    name: str, given: Mapping[str, Any], pairs: list[tuple[float, float]]
+    name: str, given: Mapping[str, Any], pairs: list[tuple[float, float]], caller: str
 ) -> dict[str, Any]:
     """Return the options of a registered algorithm, with their current names.
 
@@ -49,43 +49,47 @@ def read(
         name: the algorithm.
         given: its options.
         pairs: the learning rates and momenta of SGD.
+        caller: ``predict``, which needs a linear algorithm, or ``simulate``.
 
     Raises:
         NoPredictionError: if the name or an option is wrong, or would be ignored.
     """
-    if name in NOT_LINEAR:
-        raise NoPredictionError(NOT_LINEAR[name])
+    lead = f"{caller}: {name!r} cannot run"
+    if caller == "predict":
+        lead = f"{caller}: {name!r} has no prediction"
+        if name in NOT_LINEAR:
+            raise NoPredictionError(NOT_LINEAR[name])
     if not _by_name.is_known(name):
         near = difflib.get_close_matches(str(name), _by_name.REGISTRY, 1, 0.7)
         cure = f" (did you mean {near[0]!r}?)" if near else ""
         raise ValueError(
-            f"predict: {name!r} has no prediction: there is no algorithm of this "
+            f"{lead}: there is no algorithm of this "
             f"name{cure}. For your own, pass a function make(learning_rate) that "
             "returns its optax transform."
         )
     options = dict(renamed.translate(name, given))
     axes = options.pop("axis_name", None)
     if isinstance(axes, tuple | list) and len(axes) > 1:
-        raise _wrong(name, f"axis_name={axes!r} is a hierarchy. Pass one name, or none")
+        raise _wrong(lead, f"axis_name={axes!r} is a hierarchy. Pass one name, or none")
     entry = _by_name.entry_of(name)
     parameters = inspect.signature(entry.factory).parameters
     if "seed" not in parameters:
         options.pop("seed", None)
-    _require_known(name, options, parameters)
+    _require_known(lead, options, parameters)
     if isinstance(text := options.get("compressor"), str):
-        options["compressor"] = from_text(text, compressors.REGISTRY, "predict")
+        options["compressor"] = from_text(text, compressors.REGISTRY, caller)
     for rate, momentum in pairs:
         if entry.is_optimizer and momentum:
             raise _wrong(
-                name,
+                lead,
                 "it is an optimizer, so there is no SGD that could have momentum. Set "
                 "momentum to 0, and pass the algorithm's own in the dict of options",
             )
         if entry.is_optimizer and options.get("learning_rate", rate) != rate:
-            raise _wrong(name, "it has two learning rates. Leave it out of the options")
+            raise _wrong(lead, "it has two learning rates. Leave it out of the options")
         if name == "acco" and not _is_sgd(options.get("inner_optimizer"), rate):
             raise _wrong(
-                name,
+                lead,
                 f"its inner optimizer is not SGD with learning_rate={rate:g}. Pass "
                 f"inner_optimizer=optax.sgd({rate:g}); for another one, pass a "
                 "function make(learning_rate) instead of the name",
@@ -106,12 +110,12 @@ def make(name: str, options: Mapping[str, Any], momentum: float) -> Make:
     return with_sgd
 
 
-def _wrong(name: str, why: str) -> ValueError:
-    return ValueError(f"predict: {name!r} has no prediction: {why}.")
+def _wrong(lead: str, why: str) -> ValueError:
+    return ValueError(f"{lead}: {why}.")
 
 
 def _require_known(
-    name: str, options: Mapping[str, Any], parameters: Mapping[str, inspect.Parameter]
+    lead: str, options: Mapping[str, Any], parameters: Mapping[str, inspect.Parameter]
 ) -> None:
     if any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         return
@@ -119,11 +123,11 @@ def _require_known(
     for key in (key for key in options if key not in known):
         near = difflib.get_close_matches(key, known, n=1)
         cure = f"did you mean {near[0]!r}?" if near else f"it has {known or 'none'}"
-        raise _wrong(name, f"its options are wrong: {key!r} is unknown ({cure})")
+        raise _wrong(lead, f"its options are wrong: {key!r} is unknown ({cure})")
     for key in known:
         is_missing = parameters[key].default is inspect.Parameter.empty
         if is_missing and key not in (*options, "learning_rate"):
-            raise _wrong(name, f"its options are wrong: {key!r} is missing")
+            raise _wrong(lead, f"its options are wrong: {key!r} is missing")
 
 
 def _is_sgd(optimizer: Any, learning_rate: float) -> bool:

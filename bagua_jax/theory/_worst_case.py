@@ -19,13 +19,12 @@ from bagua_jax._internal import arguments
 from bagua_jax._internal.system import extras
 from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax._internal.warning import warn
-from bagua_jax.theory import _by_name, _derived
+from bagua_jax.theory import _arguments, _by_name, _derived
 from bagua_jax.theory._by_name import AXIS
 from bagua_jax.theory._proofs import certificate, period, reading, rounding
 from bagua_jax.theory._proofs.lyapunov import Lyapunov
 from bagua_jax.theory._proofs.period import Problems
 from bagua_jax.theory._proofs.program import Compressors
-from bagua_jax.theory.predict import _broadcast_pairs, _make, _read_options
 
 _CALLER = "worst_case"
 
@@ -148,7 +147,14 @@ def worst_case(
     except ImportError as error:
         raise ImportError(extras.missing(error, _CALLER) or str(error)) from None
     options = {**(options or {}), **more_options}
-    algorithm = _by_name.resolve(algorithm, options)
+    has_class = delta is not None or omega is not None
+    replaces_compressor = has_class and "compressor" not in options
+    algorithm, options = _by_name.resolve(algorithm, options)
+    if replaces_compressor and options.pop("compressor", None):
+        warn(
+            f"{_CALLER}: the class of delta or omega replaces the partial's compressor."
+            " The rate holds for it only if it meets the result's assumptions."
+        )
     if params is not None and _is_for_make(params, algorithm, options):
         options["params"] = params
         params = None
@@ -156,10 +162,10 @@ def worst_case(
     classes = _classes(algorithm, options, delta, omega)
     options |= {each.argument: each.stand_in() for each in classes}
     with _refusing(algorithm), _derived.reading(_CALLER):
-        shape, pairs = _broadcast_pairs(learning_rate, momentum)
-        options = _read_options(algorithm, options, pairs)
+        shape, pairs = _arguments.broadcast_pairs(learning_rate, momentum)
+        options = _arguments.read_options(algorithm, options, pairs)
         results = [
-            _prove(_make(algorithm, options, beta), rate, problems, model)
+            _prove(_arguments.maker(algorithm, options, beta), rate, problems, model)
             for rate, beta in counted(pairs, "worst_case: learning rate {} of {}")
         ]
         others = [
@@ -169,7 +175,8 @@ def worst_case(
         for (rate, beta), result in zip(pairs, results, strict=True):
             if classes and result.lyapunov:
                 makes = (
-                    functools.partial(_make(algorithm, x, beta), rate) for x in others
+                    functools.partial(_arguments.maker(algorithm, x, beta), rate)
+                    for x in others
                 )
                 reading.require_same_steps(result.code, makes, rate, model)
     rates, proofs, *_ = zip(*results, strict=True)

@@ -1,28 +1,27 @@
 """Predictions for an algorithm on a quadratic: by its name, or from its code."""
 
 import contextlib
-import inspect
 import itertools
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
+import optax
 from numpy.typing import ArrayLike
 
-from bagua_jax._internal import arguments
-from bagua_jax.theory import _by_name, _closed_forms, _derived, _names, moments
+from bagua_jax._internal.warning import warn
+from bagua_jax.theory import (
+    _arguments,
+    _by_name,
+    _closed_forms,
+    _derived,
+    moments,
+)
 from bagua_jax.theory._closed_forms import COVERED, NoClosedFormError
 from bagua_jax.theory._losses.problem import LossProblem
 from bagua_jax.theory.problems import Quadratic
 
 __all__ = ["COVERED", "Prediction", "Trajectory", "predict", "trajectory"]
-
-
-class _DefaultStart(float):
-    """0 for a quadratic, and its ``params`` for a problem from a loss."""
-
-
-_START = _DefaultStart()
 
 
 class Prediction(NamedTuple):
@@ -56,7 +55,7 @@ class Prediction(NamedTuple):
 
     @property
     def standard_error(self) -> "Prediction | None":
-        """The standard error of each field of an estimate; ``None`` if exact."""
+        """The standard error of each field from samples; ``None`` without samples."""
         return getattr(self, "_standard_error", None)
 
 
@@ -114,7 +113,7 @@ def predict(
     *,
     learning_rate: ArrayLike,
     momentum: ArrayLike = 0.0,
-    start: Any = _START,
+    start: Any = _arguments.START,
     target: float | None = None,
     **more_options: Any,
 ) -> Prediction:
@@ -125,12 +124,18 @@ def predict(
     repeat with a period are exact. Random steps are then estimated from samples, and
     the result has a ``standard_error``. See docs/theory.md for details and limits.
 
+    A smooth loss that is not quadratic is replaced by its second-order expansion at the
+    optimum. The rate is then that of the last steps, and the floor is an approximation
+    for small learning rates. ``largest_learning_rate`` is an edge only for methods that
+    rest at the optimum; the error of others may just keep growing beyond it.
+
     Args:
-        algorithm: a name in the registry or an ``@algorithm`` function, which is
-            chained with SGD; or a function ``make(learning_rate)`` that returns the
-            whole update, as an optax transform on the axis ``"workers"``.
+        algorithm: a name in the registry, an ``@algorithm`` function or a
+            ``functools.partial`` of one, which is chained with SGD; or a function
+            ``make(learning_rate)`` that returns the whole update, as an optax transform
+            on the axis ``"workers"``.
         problem: a quadratic with any curvatures, targets and noise; or the result of
-            :func:`from_loss` for a loss with a linear gradient, at any batch size.
+            :func:`from_loss` for a smooth loss, at any batch size.
         options: arguments of the algorithm's factory, or keywords for ``make``. For a
             name, ``axis_name`` is ignored, and a compressor may be text, such as
             ``"randk(0.5)"``.
@@ -147,8 +152,13 @@ def predict(
 
     Raises:
         ValueError: if the algorithm rejects the options, is not linear, has steps that
-            never repeat, or is too large; or if a loss has no linear gradient or no
-            unique optimum. The message says what was seen.
+            never repeat, or is too large; or if a loss is not smooth, has no unique
+            optimum, or has a ``target`` without being quadratic. The message says what
+            was seen.
+
+    Warns:
+        UserWarning: if the loss is not quadratic, or if rounding may decide the result,
+            as with features of very different scales.
 
     Example:
         >>> from bagua_jax.theory import problems
@@ -171,22 +181,29 @@ def predict(
         >>> round(found.rate, 6), round(found.largest_learning_rate, 6)
         (0.25, 1.0)
     """
-    shape, pairs = _broadcast_pairs(learning_rate, momentum)
-    start = _read_start(start, problem)
+    shape, pairs = _arguments.broadcast_pairs(learning_rate, momentum)
+    start = _arguments.read_start(start, problem)
     options = {**(options or {}), **more_options}
-    algorithm = _by_name.resolve(algorithm, options)
+    algorithm, options = _by_name.resolve(algorithm, options)
     with _refusing(algorithm):
-        options = _read_options(algorithm, options, pairs)
+        options = _arguments.read_options(algorithm, options, pairs)
+        if target is not None:
+            _require_quadratic(problem, "target=")
         found = {}
         for beta, rates in _by_momentum(pairs).items():
             cases = _cases(algorithm, problem, options, rates, beta, start)
             if cases is None:
-                code = _code(_make(algorithm, options, beta), problem, start)
+                code = _code(_arguments.maker(algorithm, options, beta), problem, start)
                 each = _derived.predictions(code, rates, target)
             else:
                 largest = cases[0].largest_learning_rate()
                 each = [(_values(case, largest, target), None) for case in cases]
             found |= {(rate, beta): one for rate, one in zip(rates, each, strict=True)}
+    if isinstance(problem, LossProblem) and problem._expansion.miss:
+        warn(
+            "predict: the loss is not quadratic, so this result is not exact. It holds "
+            "near the optimum, for small learning rates. Check it with theory.simulate."
+        )
     values, errors = zip(*(found[pair] for pair in pairs), strict=True)
     result = _stack_results([_prediction(v, v[4], target) for v in values], shape)
     if all(e is None for e in errors):
@@ -219,16 +236,16 @@ def trajectory(
     problem: Quadratic | LossProblem,
     options: Mapping[str, Any] | None = None,
     *,
-    learning_rate: ArrayLike,
+    learning_rate: ArrayLike | optax.Schedule,
     steps: int,
     momentum: ArrayLike = 0.0,
-    start: Any = _START,
+    start: Any = _arguments.START,
     **more_options: Any,
 ) -> Trajectory:
     """Predict the expected squared errors up to a step: values, not bounds.
 
-    All other arguments are those of :func:`predict`. The steps need not repeat, so a
-    function may have schedules and warm-ups.
+    All other arguments are those of :func:`predict`. The steps need not repeat, so the
+    learning rate may be an optax schedule. A loss must be quadratic.
 
     Returns:
         The errors after every step. A closed form of local steps or of a changing graph
@@ -242,17 +259,21 @@ def trajectory(
         >>> path.steps.tolist(), path.total.round(9).tolist()
         ([0, 2, 4], [1.0, 0.0625, 0.00390625])
     """
-    shape, pairs = _broadcast_pairs(learning_rate, momentum)
-    start = _read_start(start, problem)
+    shape, pairs = _arguments.broadcast_pairs(
+        _arguments.first_rate(learning_rate), momentum
+    )
+    start = _arguments.read_start(start, problem)
     options = {**(options or {}), **more_options}
-    algorithm = _by_name.resolve(algorithm, options)
+    algorithm, options = _by_name.resolve(algorithm, options)
     with _refusing(algorithm):
-        options = _read_options(algorithm, options, pairs)
+        options = _arguments.read_options(algorithm, options, pairs)
+        _require_quadratic(problem, "theory.trajectory")
         found = {}
         for beta, rates in _by_momentum(pairs).items():
             cases = _cases(algorithm, problem, options, rates, beta, start)
-            if cases is None:
-                code = _code(_make(algorithm, options, beta), problem, start)
+            if cases is None or callable(learning_rate):
+                make = _arguments.maker(algorithm, options, beta)
+                code = _code(_arguments.scheduled(make, learning_rate), problem, start)
                 each = _derived.paths(code, rates, steps)
             else:
                 paths = (
@@ -287,36 +308,17 @@ def _refusing(algorithm: Any) -> Iterator[None]:
         name = getattr(algorithm, "__name__", algorithm)
         raise ValueError(
             f"predict: {name!r} has no prediction: {error}. Measure it with "
-            "bagua_jax.experiments.studies.measure.simulate."
+            "theory.simulate."
         ) from None
 
 
-def _read_options(
-    algorithm: Any, options: dict[str, Any], pairs: list[tuple[float, float]]
-) -> dict[str, Any]:
-    if isinstance(algorithm, str):
-        return _names.read(algorithm, options, pairs)
-    arguments.require(
-        callable(algorithm),
-        "predict: the algorithm must be a name, or a function of the learning rate",
-        type(algorithm).__name__,
-        "Pass lambda learning_rate: optax.chain(...), which returns the transform.",
-    )
-    try:
-        inspect.signature(algorithm).bind(0.0, **options)
-    except TypeError as error:
-        raise ValueError(
-            "predict: the function must take a learning rate and the options "
-            f"{list(options)}, but {error}. Write it as make(learning_rate), or pass "
-            "its other arguments as keywords."
-        ) from None
-    arguments.require(
-        not any(beta for _, beta in pairs),
-        "predict: momentum must be 0 for a function, which makes its own optimizer",
-        max(beta for _, beta in pairs),
-        "Use optax.sgd(learning_rate, momentum) in the function.",
-    )
-    return options
+def _require_quadratic(problem: Quadratic | LossProblem, what: str) -> None:
+    if isinstance(problem, LossProblem) and (miss := problem._expansion.miss):
+        raise _derived.NoPredictionError(
+            "the gradient of the loss is not linear in the parameters, as it is for "
+            f"least squares. {miss}. Such a loss is predicted only near its optimum, "
+            f"and {what} needs the whole way from the start"
+        )
 
 
 def _code(
@@ -325,20 +327,6 @@ def _code(
     if isinstance(problem, LossProblem):
         return _derived.Code(make, problem._rows, start, problem._layout.on_vectors)
     return _derived.Code(make, problem, start)
-
-
-def _read_start(start: Any, problem: Quadratic | LossProblem) -> ArrayLike:
-    if isinstance(problem, LossProblem):
-        start = problem.params if start is _START else start
-        return problem._layout.vectors(start, (problem.n,), "predict")
-    sizes = zip(np.shape(start)[::-1], (problem.d, problem.n), strict=False)
-    arguments.require(
-        np.ndim(start) <= 2 and all(size in (1, due) for size, due in sizes),
-        f"predict: start must be a number or have the shape [d] with d={problem.d}",
-        np.shape(start),
-        "Pass one value for each dimension.",
-    )
-    return start
 
 
 def _by_momentum(pairs: list[tuple[float, float]]) -> dict[float, list[float]]:
@@ -367,46 +355,6 @@ def _cases(
         ]
     except NoClosedFormError:
         return None
-
-
-def _make(algorithm: Any, options: dict[str, Any], momentum: float) -> _derived.Make:
-    if isinstance(algorithm, str):
-        return _names.make(algorithm, options, momentum)
-
-    def make(learning_rate):
-        tx = algorithm(learning_rate, **options)
-        arguments.require(
-            hasattr(tx, "init") and hasattr(tx, "update"),
-            "predict: the function must return an optax transform",
-            type(tx).__name__,
-            "Return the whole update, such as optax.chain(optax.sgd(rate), gossip).",
-        )
-        return tx
-
-    return make
-
-
-def _broadcast_pairs(
-    learning_rate: Any, momentum: Any
-) -> tuple[tuple[int, ...], list[tuple[float, float]]]:
-    """Broadcast learning rates against momenta; return the shape and all pairs."""
-    try:
-        rates = np.asarray(learning_rate, float)
-        grid = np.broadcast(rates, np.asarray(momentum, float))
-    except (TypeError, ValueError):
-        raise ValueError(
-            "predict: learning_rate and momentum must be numbers, or arrays that "
-            f"broadcast; got {learning_rate!r} and {momentum!r}. Schedules have no "
-            "limit; for theory.trajectory, put one into a function "
-            "make(learning_rate). For all pairs pass learning_rate=rates[:, None]."
-        ) from None
-    arguments.require(
-        grid.size > 0 and np.all((rates >= 0) & np.isfinite(rates)),
-        "predict: learning_rate must be one or more finite numbers >= 0",
-        learning_rate,
-        "Pass the rate that optax.sgd takes.",
-    )
-    return grid.shape, [(float(gamma), float(beta)) for gamma, beta in grid]
 
 
 def _stack_results(results: list[Any], shape: tuple[int, ...]) -> Any:

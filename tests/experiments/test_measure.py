@@ -14,7 +14,6 @@ from bagua_jax import algorithms, compressors, primitives, topologies
 from bagua_jax._internal import compiling
 from bagua_jax._internal.jaxprs import forms, rewriting
 from bagua_jax._internal.text import slow_loops
-from bagua_jax.experiments.studies import _simulation
 from bagua_jax.experiments.studies.measure import (
     AXIS,
     average,
@@ -24,6 +23,7 @@ from bagua_jax.experiments.studies.measure import (
 )
 from bagua_jax.experiments.studies.predictions.channels import bernoulli
 from bagua_jax.theory import mixing, modes, moments
+from bagua_jax.theory._simulation import engine
 from bagua_jax.theory.compression import Message
 from bagua_jax.topologies import _drawn
 
@@ -341,7 +341,7 @@ def test_numbers_from_the_host_are_named():
 
 @pytest.mark.parametrize(("room", "parts"), [(1000, 1), (100, 3), (16, 15)])
 def test_parts_and_blocks_have_the_noise_of_one_draw(room, parts, monkeypatch, capsys):
-    monkeypatch.setattr(_simulation, "_NUMBERS_PER_PART", room)
+    monkeypatch.setattr(engine, "_NUMBERS_PER_PART", room)
     monkeypatch.setattr(slow_loops, "QUIET_SECONDS", 0)
     sigma = np.array([1.0, 0.0, 2.0, 1.0, 4.0])
     given = {"start": START, "curvature": 0.0, "sigma": sigma, "seed": 7}
@@ -357,5 +357,5 @@ def test_parts_keep_the_graph_of_each_replica(monkeypatch):
     make = with_sgd("decentralized", 0.5, topology="random_matching")
     given = {"steps": 2, "start": START, "sigma": 1.0, "replicas": 3}
     whole = simulate(make, **given)
-    monkeypatch.setattr(_simulation, "_NUMBERS_PER_PART", 16)
+    monkeypatch.setattr(engine, "_NUMBERS_PER_PART", 16)
     np.testing.assert_allclose(simulate(make, **given), whole, atol=1e-6)

@@ -14,7 +14,7 @@ from pytest import approx
 from bagua_jax import algorithms, compressors, entries, theory
 from bagua_jax.experiments.studies.measure import AXIS, average, simulate, with_sgd
 from bagua_jax.theory._derived import directions, model, stability, target, timing
-from bagua_jax.theory._derived.rows import Rows
+from bagua_jax.theory._derived.rows import Dense, Rows
 
 N, D, L2, RATE = 4, 2, 0.1, 0.1
 RNG = np.random.default_rng(0)
@@ -301,7 +301,7 @@ def test_a_transform_sees_the_tree_and_a_loss_may_add_its_rows(quick):
         theory.predict(make, problem, learning_rate=RATE, start=START)
 
 
-def test_a_logistic_loss_is_simulated_as_it_was_and_has_no_prediction():
+def test_a_logistic_loss_is_simulated_as_it_was_and_has_no_trajectory():
     def loss(x, batch):
         return jnp.mean(jax.nn.softplus(-batch[1] * (batch[0] @ x))) + l2 / 2 * x @ x
 
@@ -316,13 +316,15 @@ def test_a_logistic_loss_is_simulated_as_it_was_and_has_no_prediction():
         x = simulate("gradient_allreduce", problem=problem, steps=300, knobs=(1.0,))
     assert x[0, -1, 0] == approx(best, 1e-12)
     with pytest.raises(ValueError, match=r"loss is not linear.*simulate"):
-        theory.predict("gradient_allreduce", problem, learning_rate=RATE)
+        theory.trajectory("gradient_allreduce", problem, learning_rate=RATE, steps=1)
+    with pytest.raises(ValueError, match="target= needs the whole way"):
+        theory.predict("gradient_allreduce", problem, learning_rate=RATE, target=0.1)
 
 
 @pytest.mark.parametrize(
     ("loss", "message"),
     [
-        (lambda x, b: optax.huber_loss(b[0] @ x, b[1], delta=1e5).mean(), "not linear"),
+        (lambda x, b: abs(b[0] @ x - b[1]).mean() + x @ x / 20, "smooth"),
         (lambda x, b: ridge(x, b) + 1e-6 * abs(x).sum(), "not linear"),
         (lambda x, b: squares(x.sum() + 0 * x, b), "not unique.* 1 of 2"),
         (lambda x, b: jnp.var(b[0] @ x - b[1]), "not a sum"),
@@ -382,10 +384,10 @@ def test_many_rows_are_compressed_and_rare_ones_are_noticed():
     away = each - each.mean(1, keepdims=True)
     second = np.stack([np.eye(3), np.ones((3, 3))])
     due = np.einsum("irab,ibd,ircd->iac", away, second, away) / (5000 * 2)
-    rows = Rows(np.zeros(2), each.mean(1), each, 2)
+    rows = Rows(np.zeros(2), each.mean(1), Dense(each), 2)
     assert rows.covariance(second) == approx(due) and not rows.has_rare_rows(256)
     each[0, 0] *= 300
-    assert Rows(np.zeros(2), each.mean(1), each, 2).has_rare_rows(256)
+    assert Rows(np.zeros(2), each.mean(1), Dense(each), 2).has_rare_rows(256)
 
 
 @pytest.mark.parametrize("size", [0.0, 1e-3, 0.05, 2.0])

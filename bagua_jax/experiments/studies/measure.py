@@ -19,17 +19,18 @@ import optax
 
 from bagua_jax._internal import arguments
 from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal.partials import unbound
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.products import in_full_precision
-from bagua_jax.experiments.studies import _simulation
-from bagua_jax.experiments.studies._replicas import (
+from bagua_jax.theory import _by_name
+from bagua_jax.theory._losses.problem import LossProblem
+from bagua_jax.theory._simulation import engine
+from bagua_jax.theory._simulation.replicas import (
     draws_depend_on_key,
     independent,
     run_now,
     with_key,
 )
-from bagua_jax.theory import _by_name
-from bagua_jax.theory._losses.problem import LossProblem
 from bagua_jax.theory.problems import Quadratic, quadratic_gradient
 from bagua_jax.topologies import _drawn
 
@@ -82,7 +83,8 @@ def with_sgd(
     that is an optimizer, such as ``gradient_tracking``, gets the rate instead.
 
     Args:
-        name: name of the algorithm in the registry, or an ``@algorithm`` function.
+        name: name of the algorithm in the registry, an ``@algorithm`` function, or a
+            ``functools.partial`` of one.
         rate: learning rate of SGD; if ``None``, it is the first of the ``knobs``, the
             hyperparameters of :func:`simulate`.
         **options: arguments of the algorithm.
@@ -90,6 +92,7 @@ def with_sgd(
     Raises:
         ValueError: if the name is unknown, or an optimizer gets two different rates.
     """
+    name, options = unbound(name, options)
     if callable(name):
         declared = _by_name.name_of(name)
         if declared is None:
@@ -143,6 +146,8 @@ def simulate(
 ) -> Any:
     r"""Train on quadratics or on a ``problem``, and record the parameters.
 
+    This is ``theory.simulate`` with hyperparameters and quadratics for each replica.
+
     Worker i of a replica gets the gradients :math:`h_i (x_i - b_i) + \sigma \xi` with
     independent :math:`\xi \sim N(0, I)`. Numbers are float32, or float64 under
     ``jax_enable_x64`` unless ``start`` is a float32 array.
@@ -191,25 +196,16 @@ def simulate(
         "Write knobs=(learning_rate,).",
     )
     make = _whole_update(make, knobs, has_problem=problem is not None)
-    observe = observe or (lambda params, state: params)
     if problem is not None:
-        _require_only_problem(problem, curvature, target, sigma, gradient)
+        losses = engine.losses_of(problem, start, replicas)
+        _require_only_problem(curvature, target, sigma, gradient)
     elif start is None:
         raise TypeError("simulate: pass start= with the shape [n, d], or problem=.")
-    if isinstance(problem, LossProblem):
-        start = problem.params if start is None else start
-        losses = _simulation.OnLoss(problem, start, replicas)
-        make = problem._layout.on_vectors(make)
     else:
-        if problem is not None:
-            curvature, target, sigma = problem
-            start = np.asarray(0.0 if start is None else start)
-            start = np.broadcast_to(start, (replicas, problem.n, problem.d))
-            sigma = np.broadcast_to(sigma, start.shape)
-        losses = _simulation.OnQuadratics(
+        losses = engine.OnQuadratics(
             gradient, curvature, target, sigma, start, replicas
         )
-    return _simulation.Simulation(make, observe, losses, steps, knobs, seed).run()
+    return engine.Simulation(make, observe, losses, steps, knobs, seed).run()
 
 
 def _whole_update(
@@ -217,9 +213,12 @@ def _whole_update(
 ) -> Callable[..., optax.GradientTransformation]:
     """Chain a name or an ``@algorithm`` function with SGD."""
     if callable(make):
-        if _by_name.name_of(make) is None:
+        if _by_name.name_of(unbound(make, {})[0]) is None:
             return make
-        is_alone = not has_problem or callable(_by_name.resolve(make, {}))
+        has_axis = "axis_name" in getattr(make, "keywords", ())
+        is_alone = (
+            has_axis or not has_problem or callable(_by_name.resolve(make, {})[0])
+        )
         if is_alone and _by_name.accepts(make, *knobs):
             return make
     arguments.require(
@@ -232,13 +231,8 @@ def _whole_update(
 
 
 def _require_only_problem(
-    problem: object, curvature: Any, target: Any, sigma: Any, gradient: object
+    curvature: Any, target: Any, sigma: Any, gradient: object
 ) -> None:
-    arguments.require(
-        isinstance(problem, Quadratic | LossProblem),
-        "simulate: problem must come from theory.from_loss or theory.quadratic",
-        type(problem).__name__,
-    )
     is_default = {
         "curvature": np.array_equal(curvature, 1),
         "target": np.array_equal(target, 0),

@@ -14,14 +14,22 @@ import numpy as np
 import optax
 from numpy.typing import ArrayLike
 
+from bagua_jax._internal import arguments
 from bagua_jax._internal.extra_args import GradientFn, extra_args
 from bagua_jax._internal.jaxprs import draws
 from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.products import in_full_precision
-from bagua_jax.experiments.studies import _replicas
 from bagua_jax.theory._by_name import AXIS, update
 from bagua_jax.theory._losses.problem import LossProblem
+from bagua_jax.theory._simulation.replicas import (
+    compile_now,
+    independent,
+    run_now,
+    with_key,
+    with_outer_constants,
+)
+from bagua_jax.theory.problems import Quadratic, quadratic_gradient
 from bagua_jax.topologies import _drawn
 
 _NUMBERS_PER_PART = 2**23
@@ -69,6 +77,10 @@ class OnQuadratics:
         self.work = 1
         self._gradient = gradient
 
+    def on_vectors(self, make: Callable[..., Any]) -> Callable[..., Any]:
+        """Adapt the transforms of ``make`` to flat parameters."""
+        return make
+
     def model(self, x: jax.Array) -> optax.Params:
         """Return the parameters as the user knows them."""
         return x
@@ -94,6 +106,7 @@ class OnLoss:
         self.shared = problem._columns
         self.work = 1 + (problem._batch_size or problem._samples) // 8
         self.model = problem._layout.tree
+        self.on_vectors = problem._layout.on_vectors
         self._gradient = problem._gradient
 
     def gradients(
@@ -108,20 +121,38 @@ class OnLoss:
         )
 
 
+def losses_of(
+    problem: Quadratic | LossProblem, start: Any, replicas: int
+) -> OnQuadratics | OnLoss:
+    """Return the gradients of a problem; a start of ``None`` is the problem's own."""
+    arguments.require(
+        isinstance(problem, Quadratic | LossProblem),
+        "simulate: problem must come from theory.from_loss or theory.quadratic",
+        type(problem).__name__,
+    )
+    if isinstance(problem, LossProblem):
+        return OnLoss(problem, problem.params if start is None else start, replicas)
+    curvature, target, sigma = problem
+    start = np.asarray(0.0 if start is None else start)
+    start = np.broadcast_to(start, (replicas, problem.n, problem.d))
+    sigma = np.broadcast_to(sigma, start.shape)
+    return OnQuadratics(quadratic_gradient, curvature, target, sigma, start, replicas)
+
+
 class Simulation:
     """One call of ``simulate``. Its noise is one stream, replica after replica."""
 
     def __init__(
         self,
         make: Callable[..., optax.GradientTransformation],
-        observe: Callable[[Any, Any], Any],
+        observe: Callable[[Any, Any], Any] | None,
         losses: OnQuadratics | OnLoss,
         steps: int,
         knobs: tuple[ArrayLike, ...],
         seed: int,
     ):
-        self._make = make
-        self._observe = observe
+        self._make = losses.on_vectors(make)
+        self._observe = observe or (lambda params, state: params)
         self._losses = losses
         self._steps = steps
         self._seed = seed
@@ -151,14 +182,19 @@ class Simulation:
             for whole, a in zip(*map(jax.tree.leaves, (records, part)), strict=True):
                 whole[begin : begin + len(a)] = a[: self._count - begin]
         self._progress.close()
+        if _has_nan(self._losses.shared) and _has_nan(records):
+            warn(
+                "simulate: the results have NaN, and so have the data. Remove or fill "
+                "the missing values."
+            )
         return records
 
     def _parts(self) -> Iterator[tuple[int, Any]]:
         """Yield each part's first replica, and its records [part, n, T + 1, ...]."""
-        train = _replicas.independent("simulate", self._train)
+        train = independent("simulate", self._train)
         inputs = self._inputs(0)
         with _drawn.watching(self._seed, 0) as graphs, _DRAW(object()):
-            program = _replicas.compile_now(jax.vmap(train), *inputs)
+            program = compile_now(jax.vmap(train), *inputs)
             first = program(*inputs)
         yield 0, first
         if graphs.drawn:
@@ -194,9 +230,9 @@ class Simulation:
             if replica % self._part == 0:
                 inputs = self._inputs(replica)
             args = jax.tree.map(operator.itemgetter(replica % self._part), inputs)
-            train = _replicas.independent("simulate", self._train)
+            train = independent("simulate", self._train)
             with _drawn.watching(self._seed, replica), _DRAW(object()):
-                one = _replicas.run_now(_replicas.with_outer_constants(train), *args)
+                one = run_now(with_outer_constants(train), *args)
             yield replica, jax.tree.map(lambda a: np.asarray(a)[None], one)
 
     def _inputs(self, begin: int) -> tuple[Any, ...]:
@@ -266,7 +302,7 @@ class Simulation:
                     )
                 return jax.lax.scan(step, carry, noise, self._block)
 
-            first = jnp.int32(0), x, _replicas.with_key(tx.init(x), key)
+            first = jnp.int32(0), x, with_key(tx.init(x), key)
             if self._blocks:  # they run past the last step, and so record its result
                 _, path = jax.lax.scan(block, first, jnp.arange(self._blocks))
                 return jax.tree.map(
@@ -279,6 +315,10 @@ class Simulation:
 
         all_workers = jax.vmap(worker, in_axes=(0, 0, 0, 1), axis_name=AXIS)
         return all_workers([*arrays, *losses.shared], start, sigma, noise)
+
+
+def _has_nan(tree: Any) -> bool:
+    return any(np.isnan(x).any() for x in jax.tree.leaves(tree))
 
 
 def _even_share(total: int, most: int) -> int:

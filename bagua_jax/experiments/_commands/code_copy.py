@@ -17,6 +17,7 @@ from types import CodeType
 from typing import TypedDict
 
 from bagua_jax._internal.system.own_code import is_own_file
+from bagua_jax._internal.system.paths import relative
 from bagua_jax.experiments.config import _code
 
 
@@ -48,7 +49,7 @@ def take(paths: Mapping[str, str]) -> Copy:
     copy: Copy = {}
     for name, path in (loaded | dict(paths)).items():
         if path.endswith(".py") and (source := _on_disk(path)) is not None:
-            copy[name] = Module(path=os.path.relpath(path), source=source)
+            copy[name] = Module(path=relative(path), source=source)
     for finder in sys.meta_path:
         if isinstance(finder, _Finder):
             copy |= finder.copy

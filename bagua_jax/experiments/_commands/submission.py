@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bagua_jax._internal.system import durable, nfs
+from bagua_jax._internal.system.paths import relative
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments._commands import code_copy, sbatch
 from bagua_jax.experiments._commands.base import warn
@@ -41,7 +42,7 @@ def store(config: ExperimentConfig, runs: Sequence[Run], folder: Path) -> Path:
     trackers = [name.strip() for name in config.track.split(",")]
     copy = code_copy.take(sources.modules([settings, trackers]))
     code, data = sources.named(settings)
-    digests = {os.path.relpath(path): digest for path, digest in (code | data).items()}
+    digests = {relative(path): digest for path, digest in (code | data).items()}
     key = configs.key_of({"config": text, "digests": digests, "code": copy})
     path = folder / _FOLDER / f"{key}.yaml"
     path.parent.mkdir(exist_ok=True)

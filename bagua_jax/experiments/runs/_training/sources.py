@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
+from bagua_jax._internal.system.paths import by_common_folder, relative
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config import Run, _code, _digests, _paths
@@ -56,14 +57,19 @@ def _with_named(run: Run, read: Digests) -> Digests:
     code, data = named(run.identity)
     data |= read
     if len(data) > _MAX_LISTED:
-        top = os.path.commonpath(list(data))
-        listed = sorted((os.path.relpath(path, top), x) for path, x in data.items())
-        data = {top: hashlib.sha256(repr(listed).encode()).hexdigest()[:16]}
+        data = dict(_by_folder(data))
     return _relative(code | data)
 
 
+def _by_folder(data: Digests) -> Iterator[tuple[str, str]]:
+    for top, paths in by_common_folder(data).items():
+        listed = sorted((relative(path, top), data[path]) for path in paths)
+        digest = hashlib.sha256(repr(listed).encode()).hexdigest()[:16]
+        yield top, data.get(top, digest)  # a file may be alone on its drive
+
+
 def _relative(digests: Digests) -> Digests:
-    return {os.path.relpath(path): digest for path, digest in digests.items()}
+    return {relative(path): digest for path, digest in digests.items()}
 
 
 def files_of(run: Run, task: Task) -> Files:
@@ -210,7 +216,7 @@ def without_caches(
     files = files_of(run, task)
 
     def is_cache(path: str) -> bool:
-        is_made_again = path in files.written and os.path.relpath(path) in begun.caches
+        is_made_again = path in files.written and relative(path) in begun.caches
         is_known = is_made_again or files.read[path] in begun.caches.values()
         with contextlib.suppress(OSError):  # a library may have written it in C
             is_known |= begun.loading[0] <= os.path.getctime(path) <= begun.loading[1]
@@ -220,7 +226,7 @@ def without_caches(
     reads_cache = len(read) < len(files.read)
     if (caches(files).items() - begun.caches.items()) & then.items():
         # The run began with a cache, which the task has now made again from its input.
-        read = {path: x for path, x in read.items() if os.path.relpath(path) in then}
+        read = {path: x for path, x in read.items() if relative(path) in then}
     now = _with_named(run, read)
 
     def counts(name: str, digest: str) -> bool:

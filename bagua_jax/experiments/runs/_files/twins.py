@@ -72,6 +72,32 @@ def copy(twin: Run, run: Run) -> None:
             integrity.write_document(target / SUMMARY, value, twin.key, summary.marks)
 
 
+def respell(run: Run) -> None:
+    """Relabel a run whose folder answers to another case, as on macOS and Windows.
+
+    Raises:
+        RunError: if the folder is in use.
+    """
+    top = run.folder.parent
+    name = run.label + run.folder.name[len(run.label) :]
+    if not ((top / name).exists() and (top / name.swapcase()).exists()):
+        return
+    listed = os.listdir(top)
+    if name in listed or name.casefold() not in map(str.casefold, listed):
+        return
+    with folders.locked(run.folder):
+        run = folders.opened(run, overwrite=False)
+        folders.write_config(run.folder, run)
+        path = run.folder / SUMMARY
+        with contextlib.suppress(RunError):  # a damaged summary is written again later
+            if summary := integrity.read_document(path, run.key):
+                value = summary.value | {"label": run.label}
+                integrity.write_document(path, value, run.key, summary.marks)
+    # Some systems ignore a rename that changes only the case. If the process is killed
+    # in between, the folder is found as a twin.
+    run.folder.rename(top / f"renamed-{os.getpid()}-{name}").rename(top / name)
+
+
 def _link(source: str, target: str) -> None:
     """Share a file of a checkpoint, which never changes; or else copy it."""
     try:

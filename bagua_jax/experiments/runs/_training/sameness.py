@@ -136,6 +136,8 @@ def must_start_again(
         takes_twin: whether a new or outdated run gets the progress of an equal one.
             The caller must then not hold the lock of its folder.
     """
+    if takes_twin:
+        twins.respell(run)
     change = changes(run, load)
     if change and reuse:
         say(f"{change} after the run began; the run is kept")

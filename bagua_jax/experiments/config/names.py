@@ -70,6 +70,7 @@ def find(name: str, registry: Mapping[str, Any], what: str, where: str) -> Any:
         )
     if os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())
+    was_wide = _is_x64_on()
     try:
         module = importlib.import_module(module_name)
     except (Exception, SystemExit) as error:
@@ -77,11 +78,17 @@ def find(name: str, registry: Mapping[str, Any], what: str, where: str) -> Any:
             f"{where}: {quote(name)} cannot be imported: {describe_exception(error)}. "
             "The working directory and PYTHONPATH are searched."
         ) from error
+    if _is_x64_on() and not was_wide:
+        _code.with_x64.add(module)
     _code.sources_of(module_name)  # now, while its files are those that were imported
     if not hasattr(module, attribute):
         public = [n for n in dir(module) if not n.startswith("_")]
         raise unknown(where, attribute, public, f"name in {module_name}")
     return getattr(module, attribute)
+
+
+def _is_x64_on() -> bool:
+    return "jax" in sys.modules and sys.modules["jax"].enable_x64.get_global()
 
 
 def refusal(where: str, error: Exception) -> ConfigError:

@@ -17,6 +17,9 @@ from bagua_jax.experiments.config._code.source import Source, parse
 UNKNOWN = "unknown-"
 """Begins the digest of code that cannot be compared. The rest names the command."""
 
+with_x64 = weakref.WeakSet[ModuleType]()
+"""The modules that turned ``jax_enable_x64`` on when a config imported them."""
+
 _LIBRARIES = ("bagua_jax", "jax", "optax")  # configs name them, but they are not yours
 
 

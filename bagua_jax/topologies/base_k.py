@@ -7,6 +7,7 @@ from itertools import accumulate
 
 import numpy as np
 
+from bagua_jax.topologies._calls import remembered
 from bagua_jax.topologies.base import (
     Topology,
     require_few,
@@ -17,6 +18,7 @@ from bagua_jax.topologies.base import (
 __all__ = ["base_k"]
 
 
+@remembered
 def base_k(n: int, k: int = 1) -> Topology:
     r"""Mix with at most k workers per step, so that one period is the exact mean.
 

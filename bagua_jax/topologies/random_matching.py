@@ -3,6 +3,7 @@
 import numpy as np
 
 from bagua_jax.topologies import _drawn
+from bagua_jax.topologies._calls import remembered
 from bagua_jax.topologies.base import (
     MixingStep,
     Send,
@@ -15,6 +16,7 @@ __all__ = ["random_matching"]
 
 
 @_drawn.unless_seeded
+@remembered
 def random_matching(
     n: int, period: int = 8, seed: int = 0, *, pairs: int | None = None
 ) -> Topology:

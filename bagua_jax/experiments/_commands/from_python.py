@@ -3,6 +3,7 @@
 import dataclasses
 import json
 import os
+import sys
 import warnings
 from collections.abc import Mapping
 from typing import Any
@@ -12,19 +13,25 @@ import jax
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.numpy_constants import set_x64
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments._commands import base, idle_flags, objects, process
+from bagua_jax.experiments._commands import (
+    base,
+    idle_flags,
+    objects,
+    process,
+    usual_names,
+)
 from bagua_jax.experiments._commands import run as run_command
 from bagua_jax.experiments._commands import sweep as sweep_command
 from bagua_jax.experiments._commands.fields import completed, defaults
 from bagua_jax.experiments._commands.run import RunCommand
 from bagua_jax.experiments._commands.sweep import SweepCommand
-from bagua_jax.experiments.config import ExperimentConfig, OptimizerConfig, sweep
+from bagua_jax.experiments.config import ExperimentConfig, OptimizerConfig, _code, sweep
 from bagua_jax.experiments.config._files import dump_to_run
 from bagua_jax.experiments.config._methods import optimizer_to_dict
 from bagua_jax.experiments.config.messages import ConfigError, RunError, quote
 from bagua_jax.experiments.runs import finished
 from bagua_jax.experiments.runs._files import folders
-from bagua_jax.experiments.runs._training import devices, float64
+from bagua_jax.experiments.runs._training import devices, float64, sources
 from bagua_jax.experiments.runs.finished import Finished
 
 
@@ -40,14 +47,14 @@ def run(
     """Train a config in this process, as ``bagua-jax run`` or ``bagua-jax sweep`` does.
 
     Folders and numbers are those of the commands. Finished runs are read, and
-    interrupted ones continue. Runs with code from a cell or from the running script
-    start again, because such code cannot be compared with its earlier version.
+    interrupted ones continue. A run starts again if its traced program or its data
+    have changed, whether your code is in a cell, a script or a module.
 
     Args:
         config: a name from ``bagua-jax list configs``, a YAML file, or a dict of
             fields.
         overwrite: start all runs again, and move their old folders to ``replaced``.
-        reuse: keep existing runs although your code or data may have changed.
+        reuse: keep existing runs although your code or data have changed.
         figures: whether to write PNG and SVG files. A sweep always writes its one.
         draws: number of samples for ``uniform(...)`` and ``log(...)`` in a sweep.
         **fields: fields of the config, which act like their flags. An object may stand
@@ -73,7 +80,12 @@ def run(
         params = runs[0].model()
     """
     with process.borrowed(warnings.showwarning), process.keeping_settings():
-        command = _command_of(config, fields, figures, draws)
+        writer = objects.Writer(uses_texts=True)
+        command = _command_of(config, fields, figures, draws, writer)
+        if not usual_names.can_replace(
+            writer.as_texts, command.experiment, reuse=reuse
+        ):
+            command = _command_of(config, fields, figures, draws)
         command = dataclasses.replace(command, overwrite=overwrite, reuse=reuse)
         _prepare_jax(command)
         if isinstance(command, SweepCommand):
@@ -92,11 +104,15 @@ def run(
 
 
 def _command_of(
-    source: object, keywords: Mapping[str, object], figures: bool, draws: int
+    source: object,
+    keywords: Mapping[str, object],
+    figures: bool,
+    draws: int,
+    writer: objects.Writer | None = None,
 ) -> RunCommand | SweepCommand:
     """Return the command whose flags are the keywords."""
     _refuse_other_flags(keywords)
-    writer = objects.Writer()
+    writer = writer or objects.Writer()
     fields = writer.write(keywords)
     if not isinstance(source, ExperimentConfig):
         source = writer.write(source)
@@ -193,13 +209,16 @@ def _prepare_jax(command: RunCommand | SweepCommand) -> None:
             f"where='simulate'; or use `bagua-jax {in_processes}` with your fields as "
             "flags, and then experiments.load."
         )
-    if jax.enable_x64.value and config.compute != "float64":
+    # A module that has turned 64 bits on in an earlier call is not imported again.
+    modules = sources.modules(configs.read_yaml(dump_to_run(command.experiment)))
+    is_wide = any(sys.modules.get(name) in _code.with_x64 for name in modules)
+    if jax.enable_x64.value and config.compute != "float64" and not is_wide:
         base.complain(
             f"compute is {config.compute}, so jax_enable_x64 is off during these runs. "
             "For 64 bits, pass compute='float64'.",
             0,
         )
-    set_x64(False)
+    set_x64(is_wide)
     if config.where == "simulate":
         jax.devices()  # start JAX, or the process would keep a device for each worker
         return

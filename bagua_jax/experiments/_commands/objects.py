@@ -24,6 +24,7 @@ from bagua_jax.algorithms import REGISTRY as ALGORITHMS
 from bagua_jax.algorithms import Memory
 from bagua_jax.entries import Entry
 from bagua_jax.experiments import tasks
+from bagua_jax.experiments._commands import usual_names
 from bagua_jax.experiments.config import AlgorithmConfig, OptimizerConfig, optimizers
 from bagua_jax.experiments.config._methods import algorithm_to_dict, optimizer_to_dict
 from bagua_jax.experiments.config.messages import ConfigError
@@ -33,10 +34,19 @@ _NAMELESS = "__objects__"
 
 
 class Writer:
-    """Writes the values of one call, whose nameless objects get different names."""
+    """Writes the values of one call, whose nameless objects get different names.
 
-    def __init__(self):
+    Args:
+        uses_texts: whether the library's compressors and topologies become texts.
+
+    Attributes:
+        as_texts: the objects that did, by the name that they would otherwise have.
+    """
+
+    def __init__(self, *, uses_texts: bool = False):
         self._nameless: dict[str, object] = {}
+        self._uses_texts = uses_texts
+        self.as_texts: dict[str, object] = {}
 
     def write(self, value: object) -> Any:
         """Return a value as YAML would give it.
@@ -83,6 +93,9 @@ class Writer:
             name = f"{stem}_{number}"
         module = sys.modules.setdefault(_NAMELESS, types.ModuleType(_NAMELESS))
         setattr(module, name, thing)
+        if self._uses_texts and (text := usual_names.of(thing)):
+            self.as_texts[f"{_NAMELESS}:{name}"] = thing
+            return text
         return f"{_NAMELESS}:{name}"
 
 

@@ -1,0 +1,103 @@
+"""The text that a config has for a compressor or a topology of the library.
+
+A text is used only if it builds an equal object, because anybody can choose a name.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import re
+import types
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from bagua_jax import compressors, topologies
+from bagua_jax.compressors import Compressor
+from bagua_jax.experiments.config import ExperimentConfig, catalog
+from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.config.strict_yaml import with_arguments
+from bagua_jax.experiments.runs._files.integrity import CONFIG
+from bagua_jax.topologies import Topology, _calls
+
+
+def of(thing: object) -> str | None:
+    """Return the text that builds an object, if there is one.
+
+    >>> of(compressors.topk(0.1)), of(topologies.ring(4, self_weight=0.5))
+    ('topk(0.1)', 'ring(self_weight=0.5)')
+    """
+    with contextlib.suppress(ConfigError, RecursionError, TypeError, ValueError):
+        if isinstance(thing, Compressor):
+            return _of_compressor(thing)
+        if isinstance(thing, Topology):
+            return _of_topology(thing)
+    return None
+
+
+def can_replace(
+    things: Mapping[str, object], config: ExperimentConfig, *, reuse: bool
+) -> bool:
+    """Return whether a config means the same with texts in place of these objects.
+
+    The text of a topology fits any number of workers, and the object only one. And
+    ``reuse`` must find the runs that version 0.10 stored under the objects' names.
+    """
+    sizes = {x.n for x in things.values() if isinstance(x, Topology)}
+    is_varied = config.sweep.keys() & {"workers", "per_node"}
+    if sizes and (is_varied or sizes != {config.peers}):
+        return False
+    if not (things and reuse):
+        return True
+    pattern = re.compile(rf"({'|'.join(things)})\b".encode())
+    stored = Path(config.output, config.experiment).glob(f"*/{CONFIG}")
+    return not any(pattern.search(path.read_bytes()) for path in stored)
+
+
+def _of_compressor(codec: Compressor) -> str | None:
+    text = codec.facts.name
+    is_listed = text.partition("(")[0] in compressors.REGISTRY
+    return text if is_listed and _are_equal(codec, catalog.compressor(text)) else None
+
+
+def _of_topology(graph: Topology) -> str | None:
+    if graph.name not in topologies.REGISTRY:
+        return None
+    text = graph.name
+    if given := _calls.likely_arguments(graph):
+        plain = {name: np.asarray(x).tolist() for name, x in given.items()}
+        text = with_arguments(text, plain)
+    for candidate in dict.fromkeys([text, graph.name]):
+        with contextlib.suppress(ConfigError):
+            if catalog.topology(candidate, graph.n) == graph:
+                return candidate
+    return None
+
+
+def _are_equal(a: Any, b: Any) -> bool:
+    """Compare values, and functions by their code and by what they close over."""
+    a, b = (x.item() if isinstance(x, np.generic) else x for x in (a, b))
+    if a is b or type(a) is not type(b):
+        return a is b
+    if isinstance(a, tuple | list):
+        return len(a) == len(b) and all(map(_are_equal, a, b))
+    if (parts := _parts(a)) is not None:
+        return _are_equal(parts, _parts(b))
+    return bool(np.array_equal(a, b))
+
+
+def _parts(x: Any) -> list[Any] | None:
+    match x:
+        case types.FunctionType():
+            return [x.__code__, x.__defaults__, x.__kwdefaults__, x.__closure__]
+        case types.CellType():
+            return [x.cell_contents]
+        case types.MethodType():
+            return [x.__func__, x.__self__]
+        case functools.partial():
+            return [x.func, x.args, x.keywords]
+        case dict():
+            return [*x.items()]
+    return [vars(x)] if dataclasses.is_dataclass(type(x)) else None

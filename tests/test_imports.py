@@ -431,6 +431,7 @@ def test_only_numerics_checks_for_non_finite_values():
     del places["bagua_jax.theory._derived.probes"]  # it tests code, and sends nothing
     del places["bagua_jax.compressors._short_draws"]  # it orders random words, not data
     numbers = [f"bagua_jax.compressors.{name}" for name in ("numerics", "selection")]
+    places.pop("bagua_jax._internal.debugging")  # it tests as the flags of JAX do
     assert list(places) == numbers, places
 
 

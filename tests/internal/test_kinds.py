@@ -145,8 +145,8 @@ def differences_are_sent(same):
 
 def samples_stay_apart(same):
     slope = jax.vmap(jax.grad(jnp.tanh))
-    assert not samples.dependence(lambda x: slope(same(x)), np.ones(9), 2)
-    assert samples.dependence(lambda x: same(x)[::-1], np.ones(9), 2)
+    assert not samples.dependence(lambda x: slope(same(x)), jnp.ones(9), 2)
+    assert samples.dependence(lambda x: same(x)[::-1], jnp.ones(9), 2)
 
 
 def the_global_batch_size_is_noticed(same):

@@ -1,10 +1,12 @@
 """Tell the user's own files from those of Python, of libraries and of this package."""
 
 import functools
+import linecache
 import os
 import sys
 import sysconfig
 import traceback
+from types import TracebackType
 
 
 @functools.cache
@@ -33,4 +35,23 @@ def is_installed(path: str) -> bool:
 def last_own_frame(error: BaseException) -> traceback.FrameSummary | None:
     """Return the innermost line of the user's own code in an exception's traceback."""
     frames = reversed(traceback.extract_tb(error.__traceback__))
-    return next((frame for frame in frames if is_own_file(frame.filename)), None)
+    return next((frame for frame in frames if _is_own_code(frame.filename)), None)
+
+
+def own_frames(entry: TracebackType | None) -> TracebackType | None:
+    """Return a traceback with only the frames of the user's own code."""
+    entries = []
+    while entry is not None:
+        entries.append(entry)
+        entry = entry.tb_next
+    own = None
+    for entry in reversed(entries):
+        if _is_own_code(entry.tb_frame.f_code.co_filename):
+            own = TracebackType(own, entry.tb_frame, entry.tb_lasti, entry.tb_lineno)
+    return own
+
+
+def _is_own_code(path: str) -> bool:
+    """Return whether code is from the user's file, or from a cell, which has none."""
+    is_cell = path in linecache.cache and not is_installed(path)
+    return is_own_file(path) or (is_cell and not path.startswith("<frozen"))

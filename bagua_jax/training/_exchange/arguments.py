@@ -110,6 +110,7 @@ def expect_rows(
 ) -> list[Any]:
     """Warn, with ``more`` at the end, if an array is not divided as in ``rows``."""
     at = [i for i, own in enumerate(rows) if own]
+    shapes = [arrays[i].shape for i in at]  # `judge` outlives the trace
 
     def judge(i, layout):
         found, assumed = grid.rows(P(*layout)), rows[at[i]]
@@ -117,7 +118,7 @@ def expect_rows(
             return None
         return (
             f"{caller}: the rows of the batch were taken to be axis {assumed.axis} of "
-            f"an array of the shape {arrays[at[i]].shape}, but it is sharded as "
+            f"an array of the shape {shapes[i]}, but it is sharded as "
             f"{_written(layout)}. XLA has to move activations between the workers, "
             "which may cost more bytes than the exchange saves. Name the batch: "
             f"batch=(x, ...), batch_spec={_written(layout)}.{more}"

@@ -15,7 +15,7 @@ from jax import lax
 from jax.core import Tracer
 
 from bagua_jax import buckets
-from bagua_jax._internal import plain_means, warning
+from bagua_jax._internal import debugging, plain_means, warning
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.primitives import _encoding
 from bagua_jax.training._exchange import (
@@ -35,6 +35,7 @@ from bagua_jax.training._exchange.grid import Grid, Layout
 from bagua_jax.training._exchange.sums import is_inexact
 from bagua_jax.training._exchange.values import Gradient
 from bagua_jax.training._per_worker import meshes
+from bagua_jax.training._per_worker.specs import shape_of
 from bagua_jax.training.sharding import ShardedState
 from bagua_jax.training.workers import Workers
 
@@ -177,7 +178,8 @@ def _make(
             gathers = trees.compressors_of(arrays, gather_weights, caller)
             if grid.size(grid.far) > 1:
                 _require_sharded(grid, layouts, caller)
-        complain = functools.partial(_complain, grid, exchange, layouts, arrays)
+        types = jax.tree.map(shape_of, trees.without_variables(arrays))  # no tracers
+        complain = functools.partial(_complain, grid, exchange, layouts, types)
         call = Call(grad_fn, params, args, kwargs, batch, batch_spec, caller)
         traced = gradient.trace(call, grid, layouts, complain, gathers)
         is_plain = False
@@ -221,7 +223,8 @@ def _make(
 
         plain = lambda: (*traced.run_plain(), {})  # noqa: E731
         if isinstance(is_plain, bool):
-            value, grads, new = plain() if is_plain else with_exchange()
+            with debugging.locating(traced.run_plain):
+                value, grads, new = plain() if is_plain else with_exchange()
         else:  # a constant when the step is lowered, so XLA keeps only one branch
             value, grads, new = lax.cond(is_plain, plain, with_exchange)
         results = traced.value(value), traced.structure.unflatten(grads)
@@ -389,7 +392,7 @@ def _complain(
     if not any(real):
         return None
     if not grid.has_workers(real):
-        state = jax.eval_shape(exchange.init, trees.without_variables(params))
+        state = jax.eval_shape(exchange.init, params)
         if any(isinstance(node, ShardedState) for node in trees.nodes(state)):
             return None
     return (

@@ -165,14 +165,15 @@ def _trace(call: Call) -> tuple[Any, Any, list[Any], Callable[[list], Any], Any]
                 f"first argument; got {jax.tree.map(jnp.shape, out)}. Use "
                 "jax.value_and_grad, not jax.grad."
             )
-        found[:] = *jax.tree.flatten(value), jax.tree.structure(grads)
-        arrays = [x for x in found[0] if isinstance(x, jax.Array)]
+        leaves, form = jax.tree.flatten(value)
+        kept = [None if isinstance(x, jax.Array) else x for x in leaves]
+        found[:] = kept, form, jax.tree.structure(grads)
+        arrays = [x for x in leaves if isinstance(x, jax.Array)]
         return [*arrays, *jax.tree.leaves(grads)]
 
     closed = jax.make_jaxpr(flat)(trained := trees.trained(tree))
     closed, raise_errors = checked.as_results(closed)
-    leaves, value, structure = found
-    kept = [None if isinstance(x, jax.Array) else x for x in leaves]
+    kept, value, structure = found
 
     def rebuild(arrays):
         own = map(jnp.asarray, raise_errors(arrays))

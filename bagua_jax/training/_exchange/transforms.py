@@ -14,6 +14,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives, processes, resizing
+from bagua_jax._internal import debugging, jaxprs
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.precision import wide_dtype
@@ -166,11 +167,17 @@ class _Plan(NamedTuple):
             caller,
         )
         if workers.spec in loops.spec_leaves(found.traced.specs[1]):
+            cure = (
+                "It must return a mean over the workers, as bytegrad(axis_name="
+                f"{workers.axis_name!r}) does."
+            )
+            if _is_optimizer(found.types):
+                cure += " Keep an optimizer in your step."
+            elif jaxprs.exchanges(found.traced.jaxpr, workers.axes):
+                cure += f" {_OTHER_DOOR}"
             raise ValueError(
                 f"{caller}: exchange must give all workers the same gradient, and the "
-                "results of this transform differ between them. Keep an optimizer in "
-                "your step, and pass an algorithm such as bytegrad(axis_name="
-                f"{workers.axis_name!r}). {_OTHER_DOOR}"
+                f"results of this transform differ between them. {cure}"
             )
         return cls(found.types, found.specs)
 
@@ -390,7 +397,7 @@ def average(
         grads = list(map(as_gradient, terms))
         if grid.mesh is not None and grid.n > 1:
             grads = watch.inputs(grads)
-        new, means = program(old, structure.unflatten(grads), params)
+        new, means = debugging.watched(program)(old, structure.unflatten(grads), params)
     means = watch.results(jax.tree.leaves(means))
     if scale is not None:
         means = [x * scale.astype(x.dtype) for x in means]

@@ -96,6 +96,12 @@ def is_in(arrays: Sequence[jax.Array]) -> jax.Array:
     return ~functools.reduce(jnp.logical_and, map(numerics.all_finite, arrays))
 
 
+def before_undoing(results: tuple[Any, Any, jax.Array]) -> tuple[Any, Any, jax.Array]:
+    """Show ``jax_debug_nans`` a NaN for each worker whose step has failed."""
+    arrays, others, failed = results
+    return arrays, others, jnp.where(failed, jnp.nan, 0)
+
+
 def refusal(who: str) -> FloatingPointError:
     """Describe why parameters that were not restored are not averaged."""
     return FloatingPointError(

@@ -10,7 +10,7 @@ import jax
 import optax
 from jax.core import Tracer
 
-from bagua_jax._internal import checks, warning
+from bagua_jax._internal import checks, debugging, warning
 from bagua_jax.training._local import (
     batches,
     changing,
@@ -200,7 +200,8 @@ class LocalStep:
                     lines, program.forks = program.forks, set()
                     lowered = functools.partial(jitted.lower, arrays, given)
                     forks.warn_if_stuck(lines, mesh, self.workers.axes[0], lowered)
-                arrays, others[:], failed = jitted(arrays, given)
+                run = debugging.watched(jitted, not_finite.before_undoing)
+                arrays, others[:], failed = run(arrays, given)
             try:
                 # Two steps in flight can deadlock (jax 0.10).
                 if placing.is_on_cpus(mesh):

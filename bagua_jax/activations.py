@@ -240,6 +240,8 @@ def _if_smaller(
         try:
             jax.eval_shape(lambda row: compressor.compress(None, row, ()), row)
         except ValueError as error:
+            # An error that a key does not cure is raised as it is.
+            jax.eval_shape(lambda x: compressor.compress(jax.random.key(0), x, ()), row)
             raise ValueError(
                 f"{caller}: {name} draws random numbers, and fails without key=. Pass "
                 "a new key in each call."

@@ -160,7 +160,7 @@ def stacked(
             raise ValueError(
                 "stacked: tx has a counter that differs between layers, such as steps "
                 "that were not finite. Put that transform around stacked(...)."
-            ) from None
+            ) from error
         return new, structure.unflatten(leaves)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)

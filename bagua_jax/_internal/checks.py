@@ -1,13 +1,13 @@
 """Checks that algorithms share; each error names the function, rule and fix."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NoReturn
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal import arguments, replication
+from bagua_jax._internal import arguments, replication, structures
 from bagua_jax._internal.arguments import *  # noqa: F403
 from bagua_jax._internal.in_optax.frames import callers
 from bagua_jax._internal.replication import AxisName
@@ -103,6 +103,17 @@ def params_for(
     if structure(jax.eval_shape(init, updates)) != structure(state):
         other.refuse()
     return other
+
+
+def pair_of(result: Any, caller: str, first: str) -> tuple[Any, Any]:
+    """Return the two results of an algorithm's step; ``first`` names the first one."""
+    is_tree = result is None or isinstance(result, Mapping | jax.Array)
+    if is_tree or (isinstance(result, tuple | list) and len(result) != 2):
+        raise ValueError(
+            f"{caller}: step must return the pair ({first}, state); got "
+            f"{structures.describe(result)}."
+        )
+    return result
 
 
 def _structure_and_shapes(tree: Any) -> tuple[Any, list[tuple[int, ...]]]:

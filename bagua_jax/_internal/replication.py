@@ -115,6 +115,11 @@ def manual_axes() -> tuple[str, ...]:
     return tuple(jax.sharding.get_abstract_mesh().manual_axes)
 
 
+def has_unequal_axes(error: Exception) -> bool:
+    """Return whether JAX refuses a loop or a branch because values vary differently."""
+    return "manual axis types" in str(error)
+
+
 def inside_shard_map(axis: str) -> bool:
     """Return whether ``shard_map``, and not ``vmap``, maps the axis here."""
     return axis in manual_axes()

@@ -47,7 +47,8 @@ def transform(
         params = checks.params_for(updates, state, params, init, caller)
         plan = buckets.plan(updates, bucket_bytes, axis_name)
         bound = given_to(step, extra_args, caller)
-        new_updates, state = bound(updates, state, params, plan)
+        result = bound(updates, state, params, plan)
+        new_updates, state = checks.pair_of(result, caller, "updates")
         return optax.tree.cast_like(new_updates, updates), state
 
     tx = optax.GradientTransformationExtraArgs(init_fn, update_fn)

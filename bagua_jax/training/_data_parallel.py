@@ -9,6 +9,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
+from bagua_jax._internal import replication
 from bagua_jax._internal.replication import AxisName
 from bagua_jax.training import loops
 from bagua_jax.training._per_worker.specs import batch_specs
@@ -113,9 +114,10 @@ def data_parallel(
                 try:
                     cached_loop.append(_make_loop(workers, begin, step, args, inputs))
                 except TypeError as error:
-                    if init is not None:
+                    if init is not None or not replication.has_unequal_axes(error):
                         raise
                     cure = ValueError(
+                        f"{error}\n\n"
                         "data_parallel: a loop or a branch in the step starts with "
                         "values that are equal on all workers, and ends with values "
                         "that differ. If it sums gradients, start it from "
@@ -123,7 +125,7 @@ def data_parallel(
                         "instead of zeros_like(params). If it carries the state "
                         "through steps, pass data_parallel(mesh, axis=..., init=lambda "
                         "params: (params, tx.init(params))), and make the state with "
-                        f"{name}.init(params). JAX's error: {error}"
+                        f"{name}.init(params)."
                     )
                     for note in getattr(error, "__notes__", ()):
                         cure.add_note(note)

@@ -1,6 +1,7 @@
 """Compile training loops, and infer which state leaves differ between workers."""
 
 import functools
+import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -12,7 +13,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
-from bagua_jax._internal import remainders
+from bagua_jax._internal import remainders, replication, structures
 from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.training._per_worker import mapping, meshes, mistakes
 from bagua_jax.training._per_worker.donation import require_unused
@@ -99,7 +100,7 @@ def make(
     try:
         carried = _infer_state(workers, init, step, init_args, inputs, in_specs, caller)
     except (TypeError, ValueError) as error:
-        if hint := _manual_axes_hint(str(error), workers.axis_name):
+        if hint := _manual_axes_hint(error, workers.axis_name):
             error.add_note(f"{caller}: {hint}")
         raise
     specs, types, promoted, args, arg_specs, traced = carried
@@ -122,7 +123,7 @@ def make(
             traced = mapping.trace(workers, step, args, arg_specs)
         new = _find_state(args[0], traced.specs)
         if new is None:
-            raise _missing_state_error(caller, args[0], traced.specs)
+            raise _missing_state_error(caller, types, traced.types)
         for name, before, after in zip(
             leaf_names(specs), spec_leaves(specs), spec_leaves(new), strict=True
         ):
@@ -283,13 +284,16 @@ def _infer_state(
         traced = mapping.trace(workers, step, args, found)
         new_specs, new = (_find_state(state, x) for x in (traced.specs, traced.types))
         if new_specs is None or new is None:
-            raise _missing_state_error(caller, state, traced.specs)
+            raise _missing_state_error(caller, types, traced.types)
         for name, old, x in zip(names, leaves, jax.tree.leaves(new), strict=True):
             if (old.shape, old.dtype) != (x.shape, x.dtype):
+                cure = "cast it in the step: x.astype(old.dtype)"
+                if old.shape != x.shape:
+                    cure = "keep its shape in the step"
                 raise ValueError(
                     f"{caller}: state leaf {name} is {old.dtype}{list(old.shape)} in "
                     f"init and comes back from step as {x.dtype}{list(x.shape)}. "
-                    "Change init, or cast it in the step: x.astype(old.dtype)."
+                    f"Change init, or {cure}."
                 )
         both = zip(specs, spec_leaves(new_specs), strict=True)
         grown = [workers.spec if workers.spec in pair else P() for pair in both]
@@ -318,16 +322,18 @@ def _find_state(state: Any, out: Any) -> Any:
 
 
 def _missing_state_error(caller: str, state: Any, out: Any) -> ValueError:
-    found = jax.tree.structure(out, is_leaf=is_spec)
+    found = structures.change_in_result(state, out) or (
+        f"That is {jax.tree.structure(state)}; got {jax.tree.structure(out)}."
+    )
     return ValueError(
         f"{caller}: step must return the state, or a tuple with the state first, with "
-        f"the structure that init returns, {jax.tree.structure(state)}; got {found}."
+        f"the structure that init returns. {found}"
     )
 
 
-def _manual_axes_hint(text: str, axis_name: Any) -> str:
+def _manual_axes_hint(error: Exception, axis_name: Any) -> str:
     """Explain JAX's errors about manual axes, which come from our ``shard_map``."""
-    if "manual axis types" in text:
+    if replication.has_unequal_axes(error):
         return (
             "a branch or a loop in the step has values that are equal on all workers "
             "in one branch or at the loop's start, but differ between workers in the "
@@ -338,7 +344,8 @@ def _manual_axes_hint(text: str, axis_name: Any) -> str:
             f"mean: value=jax.lax.pmean(loss, {axis_name!r}). Declare state that "
             "differs between workers in init, with bagua_jax.worker_local."
         )
-    if "manual" in text.lower():
+    text = str(error).lower()
+    if re.search(r"\bmanual\b", text) and re.search(r"sharding|spec\b", text):
         return (
             f"inside the step {axis_name!r} is the axis of workers, and each worker "
             "has its part of the batch. Leave this axis out of shardings "

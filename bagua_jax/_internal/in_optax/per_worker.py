@@ -20,7 +20,7 @@ def transform(
         try:
             results = tx.update(*own, **extra_args)
         except TypeError as error:
-            if "manual axis types" not in str(error):
+            if not replication.has_unequal_axes(error):
                 raise
             # A branch or a loop inside tx has constants, which are not typed as
             # varying. Run tx again with all values typed as varying.

@@ -129,7 +129,12 @@ def _build(
         client = extra_args.get("client")
         client = client if isinstance(client, _client.Client) else None
         plan = buckets.plan(params, rounds.bucket_bytes, axis_name)
-        bound = given_to(step, extra_args, caller)
+        given = given_to(step, extra_args, caller)
+
+        def checked(*args):
+            return checks.pair_of(given(*args), caller, "model")
+
+        bound = checked
 
         def trace_step(state, params):
             extra = extra_args | ({"client": client._for_a_trace()} if client else {})

@@ -9,7 +9,7 @@ import jax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import entries, primitives
-from bagua_jax._internal import jaxprs, precision, warning
+from bagua_jax._internal import jaxprs, precision, structures, warning
 from bagua_jax.training._local import placing
 from bagua_jax.training._per_worker import mapping
 from bagua_jax.training.workers import Workers
@@ -84,6 +84,15 @@ def is_ours(algorithm: Any, structure: Any) -> bool:
     return packages == {"bagua_jax"} and package(update) in ("bagua_jax", "optax")
 
 
+def require_same_arrays(old: Any, new: Any) -> None:
+    """Raise if an update adds arrays to an algorithm's state, or removes some."""
+    if len(jax.tree.leaves(old)) != len(jax.tree.leaves(new)):
+        raise ValueError(
+            "local_training: algorithm must keep the structure of its state, but "
+            f"{structures.change(old, new)}. Let its init return that structure."
+        )
+
+
 def require_own_updates(updates: Any, peers: Workers) -> None:
     """Raise if JAX's types show that an algorithm returns one mean to all workers."""
     if all(
@@ -95,7 +104,13 @@ def require_own_updates(updates: Any, peers: Workers) -> None:
 def require_axes(jaxpr: Any, mesh_axes: Sequence[str], peers: Workers) -> None:
     """Raise unless a traced algorithm communicates over the workers' axes."""
     used = [axis for axis in mesh_axes if jaxprs.exchanges(jaxpr, [axis])]
-    if set(used) - set(peers.axes) or (peers.shape[0] > 1 and not used):
+    if peers.shape[0] > 1 and not used:
+        raise ValueError(
+            f"local_training: algorithm must communicate over {peers.axis_name!r}, but "
+            "it sends nothing. Take a mean of the models in its step, or pass an "
+            f"algorithm such as diloco(axis_name={peers.axis_name!r}, local_steps=30)."
+        )
+    if set(used) - set(peers.axes):
         raise ValueError(
             f"local_training: algorithm must communicate over {peers.axis_name!r} "
             f"only, but it uses the axes {used}. Pass an algorithm such as "

@@ -1,12 +1,14 @@
 """Call the user's step, and find the new state in its result."""
 
 import inspect
+import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
+from bagua_jax._internal import structures
 from bagua_jax.training._local import trees
 
 AS_ONE_TUPLE = (
@@ -39,10 +41,10 @@ def call(step: Callable[..., Any], state: Any, args: tuple, kwargs: dict) -> Any
         try:
             return step(state, *args, **kwargs)
         except Exception as error:
-            if takes_parts:
+            if takes_parts and succeeds(lambda: step(*state, *args, **kwargs)):
                 error.add_note(
                     "local_training: the step got the state as one tuple, because its "
-                    "signature allows that. If it takes the parts one by one, pass its "
+                    "signature allows that. To give it the parts one by one, pass its "
                     "optional inputs by name: step(state, batch, key=key)."
                 )
             raise
@@ -55,6 +57,16 @@ def call(step: Callable[..., Any], state: Any, args: tuple, kwargs: dict) -> Any
     for k in places[:1]:
         return (*result[:k], result[k : k + size], *result[k + size :])
     return result
+
+
+def succeeds(attempt: Callable[[], Any]) -> bool:
+    """Return whether a cure works, so that an error may advise it."""
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            attempt()
+    except Exception:
+        return False
+    return True
 
 
 def _require_one(count: int, state: Any) -> None:
@@ -108,9 +120,10 @@ def missing_state(result: Any, state: Any) -> ValueError:
         text = str(jax.tree.map(np.shape, tree))
         return text if len(text) < 300 else f"{text[:300]}..."
 
+    found = structures.change_in_result(state, result) or (
+        f"It gets {describe(state)}, and returns {describe(result)}."
+    )
     return ValueError(
         "local_training: the step must return the new state, with the structure and "
-        f"shapes of the state that it gets, {describe(state)}; got {describe(result)}. "
-        f"{AS_ONE_TUPLE} If a leaf has one row for each row of the batch, return it "
-        "next to the state, and pass it as an input."
+        f"shapes of the state that it gets. {found}"
     )

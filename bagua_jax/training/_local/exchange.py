@@ -150,7 +150,9 @@ class Exchange:
             while True:
                 before = _varying(state)
                 with self._as_sharded() as used:
-                    updates, state = self._algorithm.update(params, state, params)
+                    updates, new = self._algorithm.update(params, state, params)
+                algorithm_checks.require_same_arrays(state, new)
+                state = new
                 for_whole_leaves.update(used)
                 if _varying(state) == before:
                     break

@@ -108,8 +108,8 @@ def trace_own_rows(
         try:
             traced = trace(step, ordinary, form, [x.own for x in inputs])
         except Exception as error:
-            if not str(error).startswith("local_training:"):
-                error.add_note(_advice(step, error, inputs))
+            if advice := _advice(error, step, ordinary, form, inputs):
+                error.add_note(advice)
             raise
         pairs = zip(ordinary.types, traced.jaxpr.out_avals, strict=False)
         types = [_settled(ordinary, k, *pair) for k, pair in enumerate(pairs)]
@@ -149,7 +149,14 @@ def _settled(ordinary: Ordinary, k: int, old: Any, new: Any) -> jax.ShapeDtypeSt
     )
 
 
-def _advice(step: Any, error: Exception, inputs: list[Input]) -> str:
+def _advice(
+    error: Exception,
+    step: Any,
+    ordinary: Ordinary,
+    form: trees.Form,
+    inputs: list[Input],
+) -> str:
+    """Explain an error that the step would not raise without this wrapper."""
     if checks.is_pmapped(step):
         return (
             "local_training: the step must not use jax.pmap. Pass the function inside "
@@ -161,16 +168,45 @@ def _advice(step: Any, error: Exception, inputs: list[Input]) -> str:
             "local_training: the step is a program of its own, in which the workers' "
             "axis has no name. Remove the collectives that average over the workers."
         )
-    shapes = ", ".join(
-        dict.fromkeys(f"{x.whole.shape} -> {x.own.shape}" for x in inputs)
-    )
-    return (
-        f"local_training: the step is traced with one worker's rows ({shapes}). A "
-        "batch size in its configuration must be that of one worker. Name inputs that "
-        "were not divided in batch_axes. Bind static arguments with functools.partial. "
-        "If a shard_map cannot divide the rows, put the workers on a mesh axis that "
-        f"the step does not name. {calling.AS_ONE_TUPLE}"
-    )
+    whole = [x.whole for x in inputs]
+
+    def run(state, arrays, *, has_numbers=False):
+        if has_numbers:  # their values are not known here
+            pairs = zip(arrays, whole, strict=True)
+            arrays = [t.dtype.type(1).item() if _is_number(t) else x for x, t in pairs]
+        calling.call(step, ordinary.unflatten(state), *form.unflatten(arrays))
+
+    def succeeds(types, **options):
+        attempt = functools.partial(run, **options)
+        return calling.succeeds(lambda: jax.eval_shape(attempt, ordinary.types, types))
+
+    if succeeds([x.own for x in inputs]):  # so its result is at fault
+        if not calling.succeeds(lambda: trace(step, ordinary, form, whole)):
+            return ""
+        return (
+            "local_training: if a leaf has one row for each row of the batch, return "
+            "it next to the state, and pass it as an input."
+        )
+    if succeeds(whole):
+        shapes = dict.fromkeys(f"{x.whole.shape} -> {x.own.shape}" for x in inputs)
+        return (
+            "local_training: the step accepts the whole batch, but it is traced with "
+            f"one worker's rows ({', '.join(shapes)}). A batch size in its "
+            "configuration must be that of one worker. Say in batch_axes which inputs "
+            "are divided. If a shard_map cannot divide the rows, put the workers on a "
+            f"mesh axis that the step does not name. {calling.AS_ONE_TUPLE}"
+        )
+    if any(map(_is_number, whole)) and succeeds(whole, has_numbers=True):
+        return (
+            "local_training: numbers among the inputs are traced. Bind static "
+            "arguments with functools.partial."
+        )
+    return ""
+
+
+def _is_number(x: jax.ShapeDtypeStruct) -> bool:
+    """Return whether a type is that of a Python number."""
+    return not x.shape and (x.weak_type or x.dtype == bool)
 
 
 def follow(

@@ -279,7 +279,8 @@ def from_arrays(arrays: Mapping[str, Any], like: Any) -> Any:
     the state of float64 parameters in float32.
 
     Args:
-        arrays: by path; NumPy or JAX arrays. They keep their sharding.
+        arrays: by path; NumPy or JAX arrays. They keep their sharding. Of a file from
+            ``bagua-jax export``, the parameters are read.
         like: tree of arrays, or of ``jax.ShapeDtypeStruct``, with the structure, shapes
             and dtypes to restore, such as a new ``tx.init(params)`` or
             ``loop.init(key)``.
@@ -297,6 +298,12 @@ def from_arrays(arrays: Mapping[str, Any], like: Any) -> Any:
         >>> bool(back["key"] == state["key"]), back["x"].tolist()
         (True, [1.0, 1.0])
     """
+    wanted = {jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(like)}
+    arrays = {
+        path: x
+        for path, x in arrays.items()
+        if path in wanted or not path.startswith(("state", "table["))
+    }
     return _restore_tree("from_arrays", arrays, like)
 
 

@@ -24,7 +24,7 @@ class ExportCommand:
     interrupted or active. The file has one array for each leaf of the parameters, in
     float32 or wider, named by its path. `bagua_jax.saving.from_arrays(arrays, like)`
     makes a tree of these. The names of a run's batch statistics begin with `state`, and
-    those of a table's scaling and classes with `table`.
+    those of the inputs' scaling and a table's classes with `table`.
     """
 
     store: Annotated[

@@ -35,7 +35,7 @@ from bagua_jax.experiments.runs._files import (
 from bagua_jax.experiments.runs._files.migrations import Arrays
 from bagua_jax.experiments.tasks._table_features import Encoding, encoding_of
 
-_DICT_KEY = r"""\[('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")\]"""
+_KEY = r"""\[(\d+|'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")\]"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -75,8 +75,8 @@ class Trained:
             like = jax.eval_shape(task.params_and_state, jax.random.key(0))[index]
             return _filled(like, arrays)
         except Exception as error:  # the user's code may be gone, or half edited
-            if all(re.fullmatch(f"({_DICT_KEY})*", path) for path in arrays):
-                return as_dicts(arrays)
+            if all(re.fullmatch(f"({_KEY})*", path) for path in arrays):
+                return _with_lists(as_dicts(arrays))
             raise RunError(
                 f"model: needs the task {self.run.task} as it was trained, for the "
                 f"types of its tree: {str(error).rstrip('.')}. `bagua-jax export "
@@ -84,25 +84,27 @@ class Trained:
             ) from error
 
     def table(self) -> Arrays | None:
-        """Return how the task's table became numbers; ``None`` if it has no table."""
+        """Return how a table or images became inputs; ``None`` for other tasks."""
         encoding = encodings.read(self.run.stored_in(self._folder(), self.run.key))
-        if encoding is None and tasks._read_name(self.run.task)[0] == "table":
-            encoding = self._encoding_from_file()
+        kind, _ = tasks._read_name(self.run.task)
+        if encoding is None and kind in ("table", "images"):
+            encoding = self._encoding_from_file(kind)
         if encoding is None:
             return None
         return {name: np.asarray(value) for name, value in encoding.items()}
 
-    def _encoding_from_file(self) -> Encoding | None:
-        """Read the table again, for a run that has not stored its encoding."""
+    def _encoding_from_file(self, kind: str) -> Encoding | None:
+        """Read the data again, for a run that has not stored its encoding."""
         task = self._task()
         data = task.data(self.run.seed, self.run.workers)
         with contextlib.suppress(TypeError, ValueError):  # it has other columns
-            loss = task.evaluate(as_dicts(self.arrays()[0]), data.test)["loss"]
+            loss = task.metrics(self.tree(0), data.test, self.tree(1))["loss"]
             if np.isclose(loss, self.summary["eval/loss"], rtol=1e-3):
                 return encoding_of(data)
         raise RunError(
-            f"{self.run.folder} has not stored the scaling of its table, and the table "
-            "has changed. Restore it, or train again."
+            f"{self.run.folder} has not stored the scaling of its {kind}, and the "
+            f"{'table' if kind == 'table' else 'data set'} has changed. Restore it, or "
+            "train again."
         )
 
     def _task(self) -> tasks.Task:
@@ -167,7 +169,7 @@ def _schedule_free_average(params: Arrays, arrays: Arrays) -> Arrays:
     for state in (k.removesuffix(".b1") for k in arrays if k.endswith(".b1")):
         if f"{state}.weight_sum" in arrays and (z := _below(f"{state}.z", arrays)):
             b1 = arrays[f"{state}.b1"].flat[0]
-            return {k: (y - (1 - b1) * z[k]) / b1 for k, y in params.items()}
+            params = params | {k: (params[k] - (1 - b1) * z[k]) / b1 for k in z}
     return params
 
 
@@ -197,16 +199,25 @@ def _filled(like: object, arrays: Arrays) -> Any:
 
 
 def as_dicts(arrays: Arrays) -> Any:
-    """Make nested dicts of arrays whose paths have only keys of text.
+    """Make nested dicts of arrays whose paths have only keys and indices.
 
     >>> as_dicts({"['dense']['bias']": np.zeros(1, np.float32)})
     {'dense': {'bias': Array([0.], dtype=float32)}}
     """
     top: dict[str, Any] = {}
     for path, x in arrays.items():
-        *above, last = "tree", *map(ast.literal_eval, re.findall(_DICT_KEY, path))
+        *above, last = "tree", *map(ast.literal_eval, re.findall(_KEY, path))
         node = top
         for key in above:
             node = node.setdefault(key, {})
         node[last] = _leaf(x)
     return top.get("tree")
+
+
+def _with_lists(node: Any) -> Any:
+    """Turn dicts with the keys 0, 1, ... into lists."""
+    if not isinstance(node, dict):
+        return node
+    parts = {key: _with_lists(x) for key, x in node.items()}
+    indices = range(len(parts))
+    return [parts[i] for i in indices] if parts.keys() == {*indices} else parts

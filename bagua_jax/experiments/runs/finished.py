@@ -77,7 +77,8 @@ class Finished(NamedTuple):
 
         That is the mean of the workers' models, or the server's model. With a
         schedule-free optimizer it is the average that the evaluation has used. The task
-        is loaded for the types of its tree; a tree of dicts also comes without it.
+        is loaded for the types of its tree; dicts and lists also come without it,
+        and tuples then become lists.
 
         Args:
             part: ``"params"`` are the parameters, a tree like that of ``Task.init``.
@@ -85,7 +86,8 @@ class Finished(NamedTuple):
                 ``"table"`` is a dict of arrays for the task ``table``: the names of the
                 ``features`` (``column`` or ``column=category``), their ``mean`` and
                 ``scale``, the ``label``, and its ``classes``; for a regression
-                ``label_mean`` and ``label_scale`` instead.
+                ``label_mean`` and ``label_scale`` instead. For the task ``images`` it
+                has each channel's ``mean`` and ``scale``, for pixels from 0 to 255.
             into: an NNX or Equinox module like the one that ``from_model`` got.
 
         Returns:

@@ -11,6 +11,7 @@ import numpy as np
 from bagua_jax.experiments.config import names
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import _image_files, _models, _modules
+from bagua_jax.experiments.tasks._table_features import with_encoding
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
 
@@ -29,7 +30,8 @@ def images(
     """Classify the images of CIFAR, the MNIST family or an npz file on your disk.
 
     Nothing is downloaded, and no code from a pickle runs. The data set's own test set
-    is evaluated. Images stay uint8 until a batch is on the device.
+    is evaluated. Images stay uint8 until a batch is on the device. The model takes
+    ``(pixels - mean) / scale``, and ``run.model("table")`` has both for each channel.
 
     Args:
         path: the folder of CIFAR-10 or CIFAR-100 (Python version) or of IDX files; or
@@ -98,11 +100,15 @@ def images(
         samples = as_floats(params, samples)
         return on_floats.evaluate.per_sample(params, samples, *args, **state)
 
+    def data(seed, workers):
+        scaling = {"mean": np.ravel(mean).tolist(), "scale": np.ravel(scale).tolist()}
+        return with_encoding(Data(train._asdict(), train.y, test._asdict()), scaling)
+
     return on_floats._replace(
         title=f"{model} on {_name_of(Path(path))}: {len(train.y):,} images of "
         f"{'x'.join(map(str, shape))}, {classes} classes",
         loss=loss,
-        data=lambda seed, workers: Data(train._asdict(), train.y, test._asdict()),
+        data=data,
         evaluate=dataclasses.replace(
             on_floats.evaluate, per_sample=per_sample, is_independent=model in MODELS
         ),

@@ -52,13 +52,20 @@ class Samples:
 
 
 class _Encoded(Data):
-    """Data of a table. The encoding is an attribute, as ``Data`` keeps its length."""
+    """Scaled data. The encoding is an attribute, as ``Data`` keeps its length."""
 
     encoding: Encoding | None = None
 
 
+def with_encoding(data: Data, encoding: Encoding) -> Data:
+    """Attach what a prediction must know about the inputs."""
+    encoded = _Encoded(*data)
+    encoded.encoding = encoding
+    return encoded
+
+
 def encoding_of(data: Data) -> Encoding | None:
-    """Return the names and scales of a table's data; ``None`` for other data."""
+    """Return the names and scales of a table or of images; ``None`` for other data."""
     return data.encoding if isinstance(data, _Encoded) else None
 
 

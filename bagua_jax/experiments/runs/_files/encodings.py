@@ -9,7 +9,7 @@ _FILE = "table.json"
 
 
 def record(run: Run, data: tasks.Data) -> None:
-    """Store the encoding of a run's data, if they are a table."""
+    """Store the encoding of a run's data, if they are a table or images."""
     if encoding := encoding_of(data):
         integrity.write_document(run.folder / _FILE, encoding, run.key)
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import jax
 import numpy as np
+from optax import MaskedNode
 from optax.contrib import ScheduleFreeState, schedule_free_eval_params
 
 from bagua_jax import processes
@@ -50,10 +51,16 @@ def judged_params(state: TrainState) -> Any:
     computed, and differs from the model to evaluate.
     """
     is_free = lambda x: isinstance(x, ScheduleFreeState)  # noqa: E731
-    for own in jax.tree.leaves(state.opt_state, is_leaf=is_free):
-        if is_free(own):
-            return schedule_free_eval_params(own, state.params)
-    return state.params
+    params = state.params
+    for own in filter(is_free, jax.tree.leaves(state.opt_state, is_leaf=is_free)):
+        params = jax.tree.map(functools.partial(_averaged, own), params, own.z)
+    return params
+
+
+def _averaged(state: ScheduleFreeState, y: jax.Array, z: Any) -> Any:
+    if isinstance(z, MaskedNode):  # another optimizer of a partition has this leaf
+        return y
+    return schedule_free_eval_params(state._replace(z=z), y)
 
 
 def evaluate(

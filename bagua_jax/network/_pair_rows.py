@@ -115,7 +115,9 @@ def _column(
 
     unit = tabular.unit_in(header) or tabular.unit_in(rows.title)
     unit = unit if unit and expected in ("", unit.kind) else None
-    found, kind = tabular.numbers([[r[column]] for r in rows.cells], where, unit=unit)
+    cells = [[row[column]] for row in rows.cells]
+    others = {x for row in rows.cells for j, x in enumerate(row) if j not in ends}
+    found, kind = tabular.numbers(cells, where, unit=unit, others=others)
     if expected == tabular.RATE and not kind:
         raise ValueError(
             f"{path}: the column {header!r} has no unit. Write one into its header, "

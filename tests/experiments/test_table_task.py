@@ -189,3 +189,11 @@ def test_wide_categories_take_one_float32_each_or_are_refused(file, monkeypatch)
     monkeypatch.setattr(_table, "memory_bytes", lambda: 10**7)
     with pytest.raises(ConfigError, match=r"'town' gives 500 .*ignore=\[town\]"):
         tasks.load(path)
+
+
+def test_names_stay_as_the_file_writes_them(tmp_path):
+    rows = "".join(f"{k % 7}.5,{'½ 1'.split()[k % 2]} m³\n" for k in range(20))
+    (path := tmp_path / "t.csv").write_text("area m²,tank m³\n" + rows, "utf-8")
+    samples = read_samples(str(path), label="tank m3")
+    assert (samples.features[0].name, samples.label) == ("area m²", "tank m³")
+    assert samples.classes == ["1 m³", "½ m³"]

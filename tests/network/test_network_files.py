@@ -227,3 +227,17 @@ def test_matrices_load_from_any_yaml_style(flow, tmp_path):
     path.write_text(yaml.safe_dump(fields, default_flow_style=flow, width=88))
     np.testing.assert_array_equal(network.load(path).latency, net.latency)
     np.testing.assert_array_equal(network.load(path).bandwidth, net.bandwidth)
+
+
+@pytest.mark.parametrize(("cell", "clean"), [("1.250", "1250"), ("1.25", "1,25")])
+def test_decimal_commas_of_one_column_settle_the_points_of_another(
+    tmp_path, cell, clean
+):
+    def saved(text):
+        (path := tmp_path / "n.csv").write_text(
+            f"from;to;rtt (ms);Mbit/s\nA;B;31,5;940\nB;A;44,2;{text}\n"
+        )
+        network.save(network.load(path), tmp_path / f"{text}.yaml")
+        return (tmp_path / f"{text}.yaml").read_text()
+
+    assert saved(cell) == saved(clean)

@@ -295,6 +295,7 @@ def numbers(
     *,
     unit: Quantity | None = None,
     skip_diagonal: bool = False,
+    others: Collection[str] = (),
 ) -> tuple[np.ndarray, str]:
     """Parse cells with numbers and units; empty cells are NaN.
 
@@ -303,6 +304,7 @@ def numbers(
         name: returns the name of the cell at (row, column), for errors.
         unit: the unit of cells that have none.
         skip_diagonal: ignore the diagonal, which may have any text.
+        others: further cells of the table. If they have decimal commas, 1.250 is 1250.
 
     Returns:
         The values, [rows, columns] float64, and their kind: ``TIME`` (in seconds),
@@ -318,14 +320,19 @@ def numbers(
         >>> values.round(4).tolist(), kind
         ([[0.0682, 1.5]], 'time')
     """
+    has_commas = _decimal_separator(others) == "," and not any(
+        _read_cell(cell, ",")[2] or cell.startswith("0.")
+        for row in cells
+        for cell in row
+    )
     try:  # most files have plain numbers, for which this is much faster
         found = np.array([[*map(float, row)] for row in cells])
-        if not np.isnan(found).any():
+        if not (has_commas or np.isnan(found).any()):
             return (scaled(found, unit), unit.kind) if unit else (found, "")
     except ValueError:
         pass
     distinct = {cell for row in cells for cell in row}
-    decimal = _decimal_separator(distinct)
+    decimal = "," if has_commas else _decimal_separator(distinct)
     read = {text: _read_cell(text, decimal) for text in distinct}
     values = np.full((len(cells), len(cells[0])), np.nan)
     kind: str | None = None

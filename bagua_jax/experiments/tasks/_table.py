@@ -152,6 +152,7 @@ class _Column(NamedTuple):
     name: str
     cells: list[str]
     is_text: bool
+    spellings: Mapping[str, str]  # how the file writes the normalized cells
 
 
 def read_samples(
@@ -256,8 +257,9 @@ def _complete_rows(
 
 def _read_columns(path: str) -> tuple[list[_Column], list[int]]:
     """Return the columns of a file without an index column, and each row's line."""
-    text = unicodedata.normalize("NFKC", tabular.read_text(path))
-    rows = tabular.read_rows(text.replace("\u2212", "-"), path)
+    text = tabular.read_text(path)
+    rows = tabular.read_rows(_normalized(text), path)
+    spellings = _spellings(text, path)
     cells, lines = rows.cells, rows.lines
     if len(cells) < _MIN_ROWS:
         raise ValueError(f"{path}: needs at least {_MIN_ROWS} rows; got {len(cells)}.")
@@ -276,11 +278,27 @@ def _read_columns(path: str) -> tuple[list[_Column], list[int]]:
         names = found if len(found) == len(columns) else []
         names = names or [str(i + 1) for i in range(len(columns))]
     kept = [
-        _Column(name or str(i + 1), column, is_text[i])
+        _Column(spellings.get(name, name) or str(i + 1), column, is_text[i], spellings)
         for i, (name, column) in enumerate(zip(names, columns, strict=True))
         if any(column) and not _is_index(name, column)
     ]
     return kept, lines
+
+
+def _normalized(text: str) -> str:
+    """Replace wide digits, typographic signs and the like by their plain forms."""
+    return unicodedata.normalize("NFKC", text).replace("\u2212", "-")
+
+
+def _spellings(text: str, path: str) -> dict[str, str]:
+    """Return the cells as the file first writes them, by their normalized text."""
+    if _normalized(text) == text:
+        return {}
+    try:
+        rows = tabular.read_rows(text, path).cells
+    except ValueError:  # its separators are plain only after the normalization
+        return {}
+    return {_normalized(cell): cell for row in reversed(rows) for cell in row}
 
 
 def _is_text(cells: list[str]) -> bool:
@@ -309,9 +327,10 @@ def _is_index(name: str, cells: list[str]) -> bool:
 
 
 def _find_column(name: str | int, names: list[str], argument: str) -> int:
-    folded = [each.casefold() for each in names]
-    text = unicodedata.normalize("NFKC", str(name))  # as the file
-    for known, wanted in ((names, text), (folded, text.casefold())):
+    plain = [*map(_normalized, names)]
+    folded = [each.casefold() for each in plain]
+    text = _normalized(str(name))
+    for known, wanted in ((plain, text), (folded, text.casefold())):
         if known.count(wanted) > 1:
             raise ValueError(
                 f"{argument}: several columns have the name {quote(name)}. Give the "
@@ -343,7 +362,8 @@ def _categories(column: _Column, path: str, cure: str) -> tuple[np.ndarray, list
             )
             break
     _, rows, indices = np.unique(folded, return_index=True, return_inverse=True)
-    return indices.astype(np.int32), [column.cells[row] for row in rows]
+    names = (column.cells[row] for row in rows)
+    return indices.astype(np.int32), [column.spellings.get(x, x) for x in names]
 
 
 def _one_hot(column: _Column, call: _Call) -> list[Feature]:

@@ -4,17 +4,19 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from bagua_jax.experiments._commands.compare_call import compare as compare
     from bagua_jax.experiments._commands.from_python import run as run
     from bagua_jax.experiments.runs.finished import frame as frame
     from bagua_jax.experiments.runs.finished import load as load
 
-__all__ = ["frame", "load", "run"]
+__all__ = ["compare", "frame", "load", "run"]
+_CALLS = {"compare": "_commands.compare_call", "run": "_commands.from_python"}
 
 
 def __getattr__(name: str) -> Any:
     """Import the functions on first use, so that the command line starts faster."""
     if name in __all__:
-        module = "_commands.from_python" if name == "run" else "runs.finished"
+        module = _CALLS.get(name, "runs.finished")
         return getattr(importlib.import_module(f"{__name__}.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

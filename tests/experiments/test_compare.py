@@ -278,3 +278,12 @@ def test_curves_of_other_programs_are_compared_with_ours(lab):
     assert lab.main("report", *both)[0] == 0
     written = (lab.root / "runs" / "report.html").read_text("utf-8")
     assert "torch: read from torch.csv" in written and '"name": "torch"' in written
+
+
+def test_a_gap_ends_above_its_rounding():
+    from bagua_jax.experiments._reports import figures
+
+    _, panel = figures.subplots()
+    panel.plot([1, 1e-4, 1e-8, 1e-12, 0, 2e-16, -1e-16, 1e-31])
+    figures.scale_losses(panel, "eval/gap")
+    assert 2e-16 < panel.get_ylim()[0] < 1e-15

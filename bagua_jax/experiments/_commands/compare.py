@@ -1,6 +1,6 @@
 """``bagua-jax compare``: compare finished runs in a table and a figure."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -116,18 +116,37 @@ class CompareCommand:
                 f"{quote(str(self.figure))}."
             )
 
+    def _worded(self, text: str) -> str:
+        """Return a hint with its flags as the caller writes them."""
+        return text
+
+    def _show(self, path: Path, draw: Callable[[Path], None]) -> None:
+        """Show a written figure, where that is possible; ``draw`` writes it again."""
+
 
 def main(command: CompareCommand) -> int:
-    """Read the runs, and make a table and a figure for each task."""
-    from bagua_jax.experiments._reports.seeds import by_task
-
+    """Read the runs, and compare them."""
     if not command.runs:
         raise ConfigError("compare: name the folders of runs, such as runs/demo.")
-    found = base.read_runs(command.runs)
+    first = command.runs[0]
+    folder = first if first.is_dir() else first.parent
+    execute(command, base.read_runs(command.runs), folder)
+    return 0
+
+
+def execute(
+    command: CompareCommand, found: "Sequence[Finished]", folder: Path
+) -> "list[Finished]":
+    """Make a table and a figure for each task; return the runs of the tables.
+
+    The figure goes into the folder, unless the command names its file.
+    """
+    from bagua_jax.experiments._reports.seeds import by_task
+
     command.layout.require_labels([*dict.fromkeys(run.label for run in found)])
     tasks = by_task(found)
-    first = command.runs[0]
-    path = command.figure or (first if first.is_dir() else first.parent) / "compare.png"
+    path = command.figure or folder / "compare.png"
+    compared = []
     for number, (task, runs) in enumerate(tasks.items(), 1):
         if number > 1:
             print()
@@ -135,8 +154,10 @@ def main(command: CompareCommand) -> int:
             own.with_stem(f"{own.stem}-{number}") if number > 1 else own
             for own in (path, *command.table)
         )
-        _compare_task_runs(command, task, runs, figure, tables)
-    return 0
+        compared += _compare_task_runs(command, task, runs, figure, tables)
+    # These are copies with further or scaled numbers, which share the settings.
+    kept = {id(run.settings) for run in compared}
+    return [run for run in found if id(run.settings) in kept]
 
 
 def _compare_task_runs(
@@ -145,7 +166,7 @@ def _compare_task_runs(
     runs: "Sequence[Finished]",
     path: Path,
     tables: Sequence[Path],
-) -> None:
+) -> "list[Finished]":
     from bagua_jax.experiments._reports import aligned, direction, seeds, traffic
 
     is_goal = _is_goal(command, runs)
@@ -168,28 +189,36 @@ def _compare_task_runs(
         best = _tabulate_costs(command, shown, metric, axes, title, tables)
     else:
         best = set()
-        _tabulate_final_values(shown, metric, title, tables)
+        _tabulate_final_values(command, shown, metric, title, tables)
 
+    compared = [own for own in shown if own.name in best or not command.best]
     console = base.console()
     is_crowded = len(shown) > max(8, len(best)) and not command.every
     if best and (command.best or is_crowded):
         shown = [own for own in shown if own.name in best]
         if not command.best:
             console.print(
-                "Drawing the best of each algorithm (--every draws all) ...",
+                command._worded(
+                    "Drawing the best of each algorithm (--every draws all) ..."
+                ),
                 style="dim",
             )
     network, layout = command.network, command.layout
-    if command.panel:
-        key = "train/loss" if command.panel.startswith("training:") else metric
-        if command.best and best:  # the table has the settings
-            shown = [own._replace(name=contenders[own.name]) for own in shown]
-        aligned.draw_panel(
-            shown, key, axes.drawn[0], path, network, command.width, layout
-        )
-    else:
-        aligned.draw(shown, metric, axes.drawn, path, network, title, layout)
+    if command.panel and command.best and best:  # the table has the settings
+        shown = [own._replace(name=contenders[own.name]) for own in shown]
+
+    def draw(file: Path) -> None:
+        if command.panel:
+            key = "train/loss" if command.panel.startswith("training:") else metric
+            axis = axes.drawn[0]
+            aligned.draw_panel(shown, key, axis, file, network, command.width, layout)
+        else:
+            aligned.draw(shown, metric, axes.drawn, file, network, title, layout)
+
+    draw(path)
     console.print(f"written: {path}", soft_wrap=True)
+    command._show(path, draw)
+    return [run for own in compared for run in own.runs]
 
 
 def _metric_name(command: CompareCommand, runs: "Sequence[Finished]") -> str:
@@ -322,9 +351,9 @@ def _tabulate_costs(
 
     console.print(title, style="bold")
     console.print(table)
-    console.print(caption + hint, style="dim")
+    console.print(command._worded(caption + hint), style="dim")
     for line in (direction.advice(metric), *notes):
-        console.print(line, soft_wrap=True)
+        console.print(command._worded(line), soft_wrap=True)
     for file in files:
         whole, _ = aligned.table(
             shown, metric, command.until, against=axes.drawn, by=by
@@ -338,7 +367,11 @@ def _tabulate_costs(
 
 
 def _tabulate_final_values(
-    shown: "Sequence[Aligned]", metric: str, title: str, files: Sequence[Path]
+    command: CompareCommand,
+    shown: "Sequence[Aligned]",
+    metric: str,
+    title: str,
+    files: Sequence[Path],
 ) -> None:
     """Print and write the table of a number that is no goal."""
     from bagua_jax.experiments._reports import aligned, export
@@ -347,7 +380,8 @@ def _tabulate_final_values(
     console = base.console()
     console.print(title, style="bold")
     console.print(table)
-    console.print(f"{caption} --better or --until makes it a goal.", style="dim")
+    hint = command._worded("--better or --until makes it a goal.")
+    console.print(f"{caption} {hint}", style="dim")
     for file in files:
         note = " ".join([caption, *_cautions(shown)])
         export.write(file, table, note, aligned.final_records(shown, metric))

@@ -12,7 +12,7 @@ from bagua_jax import planning
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._costs import baseline
 from bagua_jax.experiments._costs.lowering import Place, lower_each
-from bagua_jax.experiments._reports.figures import styled, subplots
+from bagua_jax.experiments._reports.figures import drawable, styled, subplots
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments.config import ExperimentConfig, Run
@@ -222,7 +222,7 @@ def draw(rows: Sequence[Planned], cluster: Cluster, title: str, path: Path) -> N
         bar = figure.colorbar(shades, ax=list(panels[0]), shrink=0.9, aspect=14)
         bar.set_ticks(range(6), labels=["1", "2", "4", "8", "16", "≥ 32"])
         bar.set_label("times the column's fastest (*)")
-        figure.suptitle(f"Prediction, nothing measured: {title}")
+        figure.suptitle(f"Prediction, nothing measured: {drawable(title)}")
         figure.savefig(path)
 
 

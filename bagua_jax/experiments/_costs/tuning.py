@@ -17,6 +17,7 @@ from bagua_jax.experiments._costs.search import (
 )
 from bagua_jax.experiments._reports import colors, figures
 from bagua_jax.experiments._reports.curves import words
+from bagua_jax.experiments._reports.figures import drawable
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments._reports.terminal import Table
 
@@ -231,5 +232,5 @@ def draw(
             right.axhline(target, color="0.5", linestyle=":")
             right.set(xlabel="seconds", ylabel=words(metric))
             right.set_xscale("log")
-        figure.suptitle(title, wrap=True)
+        figure.suptitle(drawable(title), wrap=True)
         figure.savefig(path)

@@ -23,6 +23,7 @@ from bagua_jax.experiments._reports.curves import cumulative, seconds, trailing_
 from bagua_jax.experiments._reports.curves import words as metric_words
 from bagua_jax.experiments._reports.figures import (
     band,
+    drawable,
     legend_columns,
     line_style,
     scale_costs,
@@ -459,7 +460,7 @@ def draw(
         handles, labels = panels[1][0].get_legend_handles_labels()
         columns = legend_columns(labels, figure)
         figure.legend(handles, labels, loc="outside lower center", ncols=columns)
-        figure.suptitle(title)
+        figure.suptitle(drawable(title))
         path.parent.mkdir(parents=True, exist_ok=True)
         figure.savefig(path, bbox_inches="tight")  # makes room for long names
 

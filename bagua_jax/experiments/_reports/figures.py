@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from bagua_jax.experiments._reports import direction
+from bagua_jax.experiments._reports.layout import formula_error
 
 STYLE = str(Path(str(resources.files("bagua_jax.experiments"))) / "bagua.mplstyle")
 """Path of the style sheet of all figures, for ``matplotlib.pyplot.style.use``."""
@@ -86,6 +87,11 @@ def _color(index: int) -> str | tuple[float, float, float]:
     return colorsys.hls_to_rgb(hue, (0.3, 0.62)[index % 2], 0.75)
 
 
+def drawable(title: str) -> str:
+    """Return a title in which dollar signs are text, unless they enclose a formula."""
+    return title.replace("$", r"\$") if formula_error(title) else title
+
+
 def legend_columns(labels: Sequence[str], figure: Any) -> int:
     """Return how many columns of a legend fit below a figure, at most three."""
     inches = 0.7 + 0.08 * max(map(len, labels), default=0)
@@ -126,15 +132,27 @@ def scale_losses(panel: Any, metric: str = "", scale: str = "auto") -> None:
     values = np.concatenate([[], *(line.get_ydata() for line in panel.get_lines())])
     values = values[np.isfinite(values)]
     decades = _decades([values[values > 0]])
+    is_gap = re.search(r"(\b|_)gap(\b|_)", metric)
     if scale == "auto":
-        is_steep = decades > 1 or re.search(r"(\b|_)gap(\b|_)", metric)
+        is_steep = decades > 1 or is_gap
         is_positive = values.size and values.min() > -_ROUNDING * values.max()
         is_log = is_steep and is_positive and direction.sign(metric) < 0
         scale = "log" if is_log else "linear"
     if scale == "log" and (values > 0).any():
         panel.set_yscale("log")
+        if is_gap:
+            _end_above_rounding(panel, values.max())
         if decades < 4:
             _set_log_ticks(panel.yaxis, ticker.FormatStrFormatter("%g"), decades < 3)
+
+
+def _end_above_rounding(panel: Any, top: float) -> None:
+    """Hide the noise of a gap that has reached 0, which would be drawn as stripes."""
+    curves = [np.asarray(line.get_ydata()) for line in panel.get_lines()]
+    tails = [abs(y[np.argmax(y <= 0) :]).max() for y in curves if (y <= 0).any()]
+    noise = max(tails, default=0)
+    if 0 < noise < 1e-5 * top:
+        panel.set_ylim(1.5 * noise, 3 * top)
 
 
 def scale_bytes(panel: Any) -> None:

@@ -67,17 +67,23 @@ class Layout:
         panel.set(**{name: value for name, value in chosen.items() if value})
 
 
-def _check_formulas(flag: str, text: str) -> None:
+def formula_error(text: str) -> str:
+    """Return why matplotlib cannot draw the formulas of a text; empty if it can."""
     if "$" not in text:
-        return
+        return ""
     from matplotlib import cbook, mathtext
 
     try:
         if cbook.is_math_text(text):
             mathtext.MathTextParser("path").parse(text)
     except ValueError as error:
-        reason = str(error).strip().splitlines()[-1]
+        return str(error).strip().splitlines()[-1]
+    return ""
+
+
+def _check_formulas(flag: str, text: str) -> None:
+    if reason := formula_error(text):
         raise ConfigError(
             f"{flag}: {quote(text)} is not a formula that matplotlib can draw: "
             rf"{reason}. Write \$ for a dollar sign."
-        ) from None
+        )

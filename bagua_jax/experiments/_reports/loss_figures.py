@@ -13,6 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from bagua_jax.experiments._reports import figures
+from bagua_jax.experiments._reports.figures import drawable
 
 
 class Curve(NamedTuple):
@@ -70,7 +71,7 @@ class Figure(NamedTuple):
                 figures.scale_losses(panel, name)
             panels[0].set_title("Mean loss of the workers, with its running median")
             panels[1].set_title("Evaluation of the averaged model")
-            figure.suptitle(self.title, fontsize=10)
+            figure.suptitle(drawable(self.title), fontsize=10)
             figure.legend(loc="outside lower center", ncols=columns)
             for path in self.paths:
                 figure.savefig(path)

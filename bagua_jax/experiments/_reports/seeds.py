@@ -281,6 +281,9 @@ def said(key: str, value: Any) -> str:
     ('rate 0.1', 'ring')
     """
     name = short_name(key)
+    if isinstance(value, float) and value != float(f"{value:.12g}"):  # nobody typed it
+        digits = 12 if abs(value - 1) < 1e-3 else 6  # a decay rate must not become 1
+        value = float(f"{value:.{digits}g}")
     speaks_for_itself = name in ("name", "task", "folder", "topology", "compressor")
     return value if speaks_for_itself and isinstance(value, str) else f"{name} {value}"
 

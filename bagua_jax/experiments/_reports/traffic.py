@@ -4,6 +4,7 @@ With several workers per node only the bytes between nodes use the slow links, s
 and figures show those.
 """
 
+import contextlib
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -13,8 +14,8 @@ import numpy as np
 from bagua_jax import wire
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._reports import rounds, seeds
-from bagua_jax.experiments.config import Conditions, _server
-from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.config import Conditions, _server, names
+from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.config.networks import network_of
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import PRESETS
@@ -197,15 +198,11 @@ def for_parameters(runs: Sequence[Finished], parameters: float) -> list[Finished
     Raises:
         ConfigError: if the task of a run cannot be loaded.
     """
-    import jax
-
-    from bagua_jax.experiments import tasks
-
     factors, size = {}, {"parameters": parameters}
     counted = [run for run in runs if _is_counted(run) or link_bits(run, "uplink")]
     for name in {run.run.task for run in counted}:
-        shapes = jax.eval_shape(tasks.load(name).init, jax.random.key(0))
-        factors[name] = growth(sum(x.size for x in jax.tree.leaves(shapes)), parameters)
+        of_task = [run for run in counted if run.run.task == name]
+        factors[name] = growth(_model_size(of_task), parameters)
 
     def grown(run: Finished) -> Finished:
         factor = factors.get(run.run.task, 1) if run.run else 1  # none for a file
@@ -219,6 +216,20 @@ def for_parameters(runs: Sequence[Finished], parameters: float) -> list[Finished
         return run._replace(summary=run.summary | links)
 
     return [*map(grown, runs)]
+
+
+def _model_size(runs: Sequence[Finished]) -> int:
+    """Count the parameters of a task. A user's code may have changed, or be gone."""
+    import jax
+
+    from bagua_jax.experiments import tasks
+
+    name = runs[0].run.task
+    for run in runs if names.is_own(name) else ():
+        with contextlib.suppress(RunError):  # it has no model
+            return sum(x.size for x in run._trained.arrays()[0].values())
+    shapes = jax.eval_shape(tasks.load(name).init, jax.random.key(0))
+    return sum(x.size for x in jax.tree.leaves(shapes))
 
 
 def growth(own: int, parameters: float) -> float:

@@ -1,0 +1,166 @@
+"""``experiments.compare``: the command ``compare`` as a function."""
+
+import os
+import re
+import sys
+import tempfile
+import typing
+import warnings
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from bagua_jax._internal.warning import warn
+from bagua_jax.experiments._commands import base, process
+from bagua_jax.experiments._commands import compare as compare_command
+from bagua_jax.experiments._commands.compare import CompareCommand
+from bagua_jax.experiments._reports.layout import Layout
+from bagua_jax.experiments.config import check_value
+from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
+from bagua_jax.experiments.runs._training import sameness
+from bagua_jax.experiments.runs.finished import Finished
+
+_Source = Finished | str | os.PathLike[str]
+
+_OF_LAYOUT = typing.get_type_hints(Layout)
+_TYPES = {
+    name: hint
+    for name, hint in (typing.get_type_hints(CompareCommand) | _OF_LAYOUT).items()
+    if name not in ("runs", "layout")
+}
+_FLAG = re.compile(
+    rf"(?<![\w-])--({'|'.join(_TYPES)})\b(?: (higher|lower|uplink|linear)|(:))?"
+)
+
+
+def compare(runs: _Source | Iterable[_Source], **options: Any) -> list[Finished]:
+    """Compare these runs in a table and a figure, as ``bagua-jax compare`` does.
+
+    It prints the table and writes the figure, which a notebook also shows. Other runs
+    in the same folders are left out.
+
+    Args:
+        runs: results of :func:`run` or :func:`load`. As for the command, a path stands
+            for the runs below it, or for a learning curve of another program.
+        **options: the flags of ``bagua-jax compare --help``. ``best=True`` keeps the
+            best setting of each algorithm, and ``until=1e-3`` is the value of
+            ``metric`` whose cost is compared. ``table="bits.tex"`` and
+            ``figure="bits.pdf"`` name files; the figure is by default ``compare.png``
+            beside the first run. ``panel="uplink"`` draws one panel for a paper, with
+            options such as ``ylim=(1e-8, 1)`` and ``legend={"ef21": "EF21"}``.
+
+    Returns:
+        The compared runs, in the given order. With ``best``, these are all seeds of
+        each algorithm's best setting.
+
+    Raises:
+        ConfigError: if there is no run, or an option is unknown or not valid.
+
+    Example::
+
+        best = experiments.compare(runs, best=True, until=1e-3, table="bits.tex")
+        params = best[0].model()
+    """
+    is_one = isinstance(runs, Finished | str | os.PathLike)
+    sources = [runs] if is_one or not isinstance(runs, Iterable) else [*runs]
+    found = [x for x in sources if isinstance(x, Finished)]
+    paths = tuple(Path(x) for x in sources if isinstance(x, str | os.PathLike))
+    if not sources or len(found) + len(paths) < len(sources):
+        raise ConfigError(
+            "experiments.compare: runs must be a list of finished runs or paths; got "
+            f"{[type(x).__name__ for x in sources[:3]]}. Pass the result of "
+            "experiments.run; join two with +."
+        )
+    first = found[0].folder.parent if found else paths[0]
+    folder = first.parent if first.is_file() else first
+    with process.borrowed(warnings.showwarning):
+        try:
+            command = _command_of(paths, options)
+            for line in sameness.cautions(found):
+                warn(line)
+            found += base.read_runs(paths) if paths else []
+            return compare_command.execute(command, _distinct(found), folder)
+        except ConfigError as error:
+            error.args = (f"experiments.compare: {_with_keywords(str(error))}",)
+            raise
+
+
+class _Call(CompareCommand):
+    """The command, called from Python."""
+
+    def _worded(self, text: str) -> str:
+        return _with_keywords(text)
+
+    def _show(self, path: Path, draw: Callable[[Path], None]) -> None:
+        ipython = sys.modules.get("IPython")
+        if ipython is None or not hasattr(ipython.get_ipython(), "kernel"):
+            return
+        from IPython.display import Image, display
+
+        with tempfile.TemporaryDirectory() as scratch:
+            if path.suffix != ".png":
+                path = Path(scratch, "figure.png")
+                draw(path)
+            display(Image(path.read_bytes(), retina=bool(self.panel)))
+
+
+def _with_keywords(text: str) -> str:
+    """Write the flags of a message as keywords.
+
+    >>> _with_keywords("--ylim: needs --panel, or --yscale linear.")
+    "ylim: needs panel=, or yscale='linear'."
+    """
+
+    def keyword(flag: re.Match[str]) -> str:
+        name, value, colon = flag.groups()
+        return f"{name}={value!r}" if value else name + (colon or "=")
+
+    return _FLAG.sub(keyword, text)
+
+
+def _distinct(runs: list[Finished]) -> list[Finished]:
+    """Count a run once if two lists have it; it would look like a further seed."""
+    return [
+        *{
+            (x.folder.resolve(), repr(x.settings), repr(x.summary)): x for x in runs
+        }.values()
+    ]
+
+
+def _command_of(paths: tuple[Path, ...], options: Mapping[str, Any]) -> _Call:
+    for name in options.keys() - _TYPES.keys():
+        raise unknown(name, name, _TYPES, "option")
+    values = {name: _read(name, x) for name, x in options.items() if x is not None}
+    layout = {name: values.pop(name) for name in _OF_LAYOUT if name in values}
+    return _Call(paths, layout=Layout(**layout), **values)
+
+
+def _read(name: str, value: Any) -> Any:
+    """Return an option as the parser of the command line would."""
+    value = _plain(value)
+    several = [*map(_plain, value)] if isinstance(value, list | tuple) else [value]
+    match name:
+        case "figure":
+            return Path(check_value(value, str, name))
+        case "table":
+            return tuple(Path(check_value(x, str, name)) for x in several)
+        case "legend" if isinstance(value, Mapping):
+            return tuple(f"{label}={text}" for label, text in value.items())
+        case "legend" | "against":
+            kind, _ = typing.get_args(_TYPES[name])
+            return tuple(check_value(x, kind, name) for x in several)
+        case "xlim" | "ylim":
+            if len(several) != 2:
+                raise ConfigError(f"{name}: must be two numbers; got {quote(value)}.")
+            return tuple(check_value(x, float, name) for x in several)
+        case "parameters":
+            return str(value)
+    return check_value(value, _TYPES[name], name)
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    return np.asarray(value).tolist() if hasattr(value, "dtype") else value

@@ -17,6 +17,7 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import buckets, compressors, wire
 from bagua_jax._internal import warning
 from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal.partials import unbound
 from bagua_jax._internal.replication import AxisName, worker_local
 from bagua_jax._internal.system.own_code import is_own_file
 from bagua_jax._internal.workarounds.numpy_constants import enable_x64
@@ -692,8 +693,8 @@ _ON_REQUEST = {
 
 
 def check_algorithm(
-    factory: Callable[..., optax.GradientTransformationExtraArgs],
-    placement: Placement,
+    factory: str | Callable[..., optax.GradientTransformationExtraArgs],
+    placement: Placement | None = None,
     options: Mapping[str, Any] | None = None,
     *,
     floor: float = 0.05,
@@ -707,10 +708,12 @@ def check_algorithm(
     """Check that an algorithm passes all tests of the library's own algorithms.
 
     Args:
-        factory: takes the keyword ``axis_name``, and returns an optax transform.
+        factory: takes the keyword ``axis_name``, and returns an optax transform. It
+            may be a ``functools.partial``, or a name in the registry.
         placement: ``"gradient"`` (before the optimizer), ``"weight"`` (last in the
             chain), or without another optimizer: ``"optimizer"`` (parameters are equal
-            on all workers) or ``"local optimizer"`` (workers have their own).
+            on all workers) or ``"local optimizer"`` (workers have their own). By
+            default it is the one that ``@algorithm`` states.
         options: keyword arguments of the factory.
         floor: see :class:`Case`.
         sends: see :class:`Case`.
@@ -732,7 +735,21 @@ def check_algorithm(
         >>> from bagua_jax.algorithms import gradient_allreduce
         >>> check_algorithm(gradient_allreduce, "gradient", workers=[1])
     """
-    case = Case(factory, placement, options or {}, floor, sends, oracle, tolerance)
+    from bagua_jax.theory import _by_name  # it imports the algorithms
+
+    method, options = unbound(factory, options or {})
+    if method is not factory:  # the checks choose the axis
+        options.pop("axis_name", None)
+    name = method if isinstance(method, str) else _by_name.name_of(method)
+    if name and _by_name.is_known(name):
+        method = _by_name.entry_of(name).factory
+        placement = placement or _by_name.entry_of(name).placement
+    if isinstance(method, str) or placement is None:
+        raise ValueError(
+            "check_algorithm: needs a known name or an @algorithm function; got "
+            f'{factory!r}. For any other, pass its placement, such as "gradient".'
+        )
+    case = Case(method, placement, options, floor, sends, oracle, tolerance)
     available = len(jax.devices())
     if max(workers, default=0) > available:
         raise ValueError(
@@ -759,7 +776,7 @@ def check_algorithm(
         if names[check] not in skip
     }
     run_all(
-        getattr(factory, "__name__", "the algorithm") + _defined_at(factory),
+        getattr(method, "__name__", "the algorithm") + _defined_at(method),
         (
             (name, functools.partial(check, case, n), cures[check])
             for name, (check, n) in chosen.items()

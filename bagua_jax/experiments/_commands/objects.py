@@ -18,6 +18,7 @@ import numpy as np
 import optax
 
 from bagua_jax import aggregators, compressors, topologies
+from bagua_jax._internal.partials import unbound
 from bagua_jax._internal.reloading import is_same_function
 from bagua_jax._internal.system.own_code import is_own_file
 from bagua_jax.algorithms import REGISTRY as ALGORITHMS
@@ -61,6 +62,9 @@ class Writer:
                 return value
             case os.PathLike():
                 return os.fspath(value)
+            case {"name": functools.partial() as call} if _is_of_algorithm(call):
+                function, fields = unbound(call, value)
+                return self.write(fields | {"name": function})
             case Mapping():
                 return {key: self.write(part) for key, part in value.items()}
             case list() | tuple() | range() if not hasattr(value, "_fields"):
@@ -80,6 +84,9 @@ class Writer:
                     "optax.adam, 'learning_rate': 0.01} or algorithms=[{'name': "
                     "bytegrad, 'block': 128}]."
                 )
+            case functools.partial() if _is_of_algorithm(value):
+                function, arguments = unbound(value, {})
+                return with_arguments(self.write(function), self.write(arguments))
             case functools.partial(args=()) if _is_a_call(value):
                 arguments = self.write(value.keywords)
                 return with_arguments(self.write(value.func), arguments)
@@ -99,10 +106,12 @@ class Writer:
         return f"{_NAMELESS}:{name}"
 
 
+def _is_of_algorithm(partial: functools.partial) -> bool:
+    return unbound(partial, {})[0] is not partial
+
+
 def _is_a_call(partial: functools.partial) -> bool:
     """Return whether a config can write the arguments, as ``name(key=value)``."""
-    if hasattr(partial.func, "_entry"):  # an algorithm's arguments may name objects
-        return True
     values = partial.keywords.values()
     return all(isinstance(x, int | float | str | None) for x in values)
 

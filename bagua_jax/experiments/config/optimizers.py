@@ -250,13 +250,26 @@ def rate(value: Rate, steps: int, where: str) -> float | optax.Schedule:
             f"warmup_steps={steps // 10}."
         )
     try:
-        made: Any = factory(**given, **supplied)
+        made = _made_schedule(factory, given, supplied)
         jnp.asarray(made(jnp.zeros([], jnp.int32)), jnp.float32)
     except Exception as error:
         raise names.refusal(where, error) from None
     if jax.config.values["jax_enable_x64"]:  # an int32 count gives a float32 rate
         return lambda count: made(jnp.asarray(count, jnp.int64))
     return made
+
+
+def _made_schedule(
+    function: Callable[..., Any], given: dict[str, Any], supplied: dict[str, int]
+) -> Any:
+    """Call a function that returns a schedule; one that returns a number is one."""
+    required = [k for k, x in names.signature(function).items() if x.default is x.empty]
+    with_arguments = functools.partial(function, **given)
+    if required and {*required} - {*given} == {required[0]} and not supplied:
+        if not callable(with_arguments(jnp.zeros([], jnp.int32))):
+            return with_arguments
+    made = with_arguments(**supplied)
+    return with_arguments if supplied and not callable(made) else made
 
 
 def _read_schedule(value: Any, where: str) -> tuple[str, Any, dict[str, Any], bool]:

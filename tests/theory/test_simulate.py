@@ -1,0 +1,112 @@
+"""Test ``theory.simulate``, and that all of ``theory`` reads a method alike."""
+
+import subprocess
+import sys
+from functools import partial
+
+import jax
+import numpy as np
+import optax
+import pytest
+from pytest import approx
+
+from bagua_jax import algorithms, compressors, entries, testing, theory
+from bagua_jax.experiments.studies import measure
+
+PLAIN = theory.quadratic(2, [1.0])
+
+
+@pytest.fixture
+def mine(monkeypatch):
+    monkeypatch.setitem(entries.REGISTRY, f"{__name__}:mine", None)
+
+    @entries.algorithm("gradient")
+    def mine(scale=1.0, *, axis_name):
+        return optax.stateless(lambda g, _: scale * jax.lax.pmean(g, axis_name))
+
+    return mine
+
+
+def path(method, **given):
+    return theory.simulate(method, PLAIN, steps=2, start=1.0, **given)[..., 0, :, 0, 0]
+
+
+def test_every_spelling_gives_the_same_steps(mine):
+    for method, options in [
+        (mine, {"scale": 2}),
+        (partial(mine, 2), {}),
+        (partial(mine, scale=5), {"scale": 2}),
+        (partial(mine, scale=2, axis_name="data"), {}),
+        (lambda rate: optax.sgd(2 * float(rate)), {}),
+    ]:
+        assert path(method, learning_rate=0.1, **options) == approx([1, 0.8, 0.64])
+    whole = partial(algorithms.gradient_tracking, axis_name="workers")
+    assert path(whole, learning_rate=0.2) == approx([1, 0.8, 0.64])
+    ours = partial(mine, scale=2)
+    assert theory.predict(ours, PLAIN, learning_rate=0.1).rate == approx(0.64)
+
+
+def test_a_class_of_compressors_replaces_that_of_a_partial():
+    ours = partial(algorithms.ef21, compressor=compressors.topk(0.75))
+    losses = {"workers": 1, "smoothness": 1.0, "strong_convexity": 0.1}
+    with pytest.warns(UserWarning, match="replaces the partial's compressor"):
+        found = theory.worst_case(ours, **losses, learning_rate=2 / 3.3, delta=0.75)
+    assert found.rate == approx(0.8848, abs=1e-3)
+
+
+def test_the_checks_read_the_placement(monkeypatch):
+    cases = []
+    module = sys.modules[testing.check_algorithm.__module__]
+    monkeypatch.setattr(module, "CHECKS", {lambda case, n: cases.append(case): ""})
+    testing.check_algorithm(partial(algorithms.local_sgd, local_steps=3), workers=[1])
+    testing.check_algorithm("local_sgd", options={"local_steps": 3}, workers=[1])
+    found = [(x.factory, x.placement, x.options) for x in cases]
+    assert found == [(algorithms.local_sgd, "weight", {"local_steps": 3})] * 2
+    with pytest.raises(ValueError, match="pass its placement"):
+        testing.check_algorithm(optax.sgd)
+
+
+def test_arrays_of_rates_and_schedules():
+    x = path(
+        "local_sgd", local_steps=2, learning_rate=[[0.1], [0.5]], momentum=[0, 0.5]
+    )
+    assert x[..., -1] == approx(np.array([[0.81, 0.76], [0.25, 0]]))
+    given = {"learning_rate": optax.linear_schedule(0.5, 0, 2)}
+    assert path("gradient_allreduce", **given) == approx([1, 0.5, 0.375])
+    found = theory.trajectory("gradient_allreduce", PLAIN, steps=2, start=1.0, **given)
+    assert found.total == approx([1, 0.5**2, 0.375**2])
+
+
+def test_the_older_function_has_the_same_draws():
+    ours = partial(algorithms.diana, compressor=compressors.randk(0.5, mask="private"))
+    problem = theory.quadratic(3, [1.0, 0.5], zeta=1.0, sigma=1.0)
+    given = {"problem": problem, "steps": 5, "replicas": 3, "seed": 4}
+    x = theory.simulate(ours, learning_rate=0.1, **given)
+    np.testing.assert_array_equal(x, measure.simulate(ours, knobs=(0.1,), **given))
+    assert x[:, -1].std(0).min() > 0
+
+
+def test_mistakes_are_named():
+    for method, given, message in [
+        ("bytegard", {}, "did you mean 'bytegrad'"),
+        ("local_sgd", {"local_step": 2}, "did you mean 'local_steps'"),
+        ("bytegrad", {"replicas": 0}, "replicas"),
+        (optax.sgd(0.1), {}, "function of the learning rate"),
+    ]:
+        with pytest.raises(ValueError, match=f"^simulate: .*{message}"):
+            path(method, learning_rate=0.1, **given)
+    problem = theory.from_loss(lambda x, y: x * y.sum(), 0.0, np.full((2, 1), np.nan))
+    with pytest.warns(UserWarning, match="missing values"):
+        theory.simulate(optax.sgd, problem, learning_rate=0.1, steps=1)
+
+
+def test_it_needs_no_extra_and_no_linear_method():
+    code = """
+import sys
+sys.modules |= dict.fromkeys(["bagua_jax.experiments", "flax", "matplotlib", "rich"])
+from bagua_jax import theory
+problem = theory.quadratic(2, [1.0, 0.5])
+x = theory.simulate("bytegrad", problem, learning_rate=1, steps=30, start=1.0)
+assert abs(x[:, -1]).max() < 1e-4
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -1,26 +1,29 @@
-"""CPU seconds of a whole ``theory.predict`` for ridge regression on real tables.
+"""CPU seconds of a whole ``theory.predict`` for regression on tables.
 
 Each call finds the convergence rate, the floor and the stability limit. Workers get
 rows that are sorted by label, and draw two in each step. A simulation checks the floor.
+The table ``a9a`` is random, with the size and density of that file and a logistic loss.
 """
 
 import argparse
+import sys
 import time
 
 import jax.numpy as jnp
 import numpy as np
-from sklearn import datasets
 
 from bagua_jax import compressors, theory
-from bagua_jax.experiments.studies.measure import average, simulate, with_sgd
+from bagua_jax.experiments.studies.measure import average
 
-TABLES = {"diabetes": (8, 0.02), "breast_cancer": (16, 0.005)}  # workers, learning rate
+# workers, learning rate
+TABLES = {"diabetes": (8, 0.02), "breast_cancer": (16, 0.005), "a9a": (4, 0.1)}
 OPTIONS = {
     "local_sgd": {"local_steps": 4},
     "scaffold": {"local_steps": 4},
     "decentralized": {"topology": "ring"},
     "gradient_tracking": {"topology": "ring"},
     "diana": {"compressor": compressors.randk(0.5, mask="private")},
+    "gradient_allreduce": {},
 }
 
 
@@ -30,21 +33,42 @@ def ridge(x, batch):
     return jnp.mean((features @ x - labels) ** 2) / 2 + 0.1 * x @ x
 
 
+def logistic(x, batch):
+    """Return the loss of a batch."""
+    features, labels = batch
+    return jnp.logaddexp(0, -labels * (features @ x)).mean() + 0.005 * x @ x
+
+
+def read(table: str):
+    """Return a table's loss, features and labels."""
+    if table == "a9a":
+        rng = np.random.default_rng(0)
+        features = 1.0 * (rng.random((32_561, 123)) < np.geomspace(0.002, 0.65, 123))
+        scores = features @ rng.normal(size=123) + rng.logistic(size=len(features))
+        return logistic, features, np.sign(scores - np.quantile(scores, 0.76) + 1e-9)
+    from sklearn import datasets
+
+    columns = getattr(datasets, f"load_{table}")(return_X_y=True)
+    features, labels = ((a - a.mean(0)) / a.std(0) for a in columns)
+    return ridge, features, labels
+
+
 def row(table: str, name: str) -> str:
     """Predict and simulate an algorithm; return a row of Markdown."""
     workers, learning_rate = TABLES[table]
-    columns = getattr(datasets, f"load_{table}")(return_X_y=True)
-    features, labels = ((a - a.mean(0)) / a.std(0) for a in columns)
+    loss, features, labels = read(table)
     order = np.argsort(labels, kind="stable")[: len(labels) // workers * workers]
     data = [a[order.reshape(workers, -1)] for a in (features, labels)]
     begun = time.process_time()
-    problem = theory.from_loss(ridge, np.zeros(features.shape[1]), data, batch_size=2)
+    problem = theory.from_loss(loss, np.zeros(features.shape[1]), data, batch_size=2)
     found = theory.predict(name, problem, OPTIONS[name], learning_rate=learning_rate)
     seconds = time.process_time() - begun
     settled = 4 * round(3 / (1 - found.rate))
-    distances = simulate(
-        with_sgd(name, learning_rate, **OPTIONS[name]),
-        problem=problem,
+    distances = theory.simulate(
+        name,
+        problem,
+        OPTIONS[name],
+        learning_rate=learning_rate,
         steps=2 * settled,
         replicas=24,
         observe=lambda x, _: jnp.sum((x - problem.optimum) ** 2),
@@ -68,6 +92,11 @@ def main() -> None:
     print("|---|---|--:|--:|--:|--:|")
     for name in args.only:
         print(row(args.table, name), flush=True)
+    if sys.platform == "linux":
+        import resource
+
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+        print(f"\nPeak memory: {peak / 1e9:.2f} GB")
 
 
 if __name__ == "__main__":

@@ -551,3 +551,13 @@ def test_convergence_bounds_are_satisfied_and_unconfirmed_ones_are_marked():
     assert exact < error.value
     assert rates.ef_sgd_rate(100, 4, 0.1, 1.0).up_to_constant
     assert rates.ef21_rate(0.1, 0.5).value == 0.95
+
+
+@pytest.mark.quick
+def test_an_omega_that_is_not_stated_is_unknown():
+    known = compressors.randk(0.01)
+    facts = known.facts._replace(omega=None, payload_bytes=lambda like: like.size)
+    own = known._replace(facts=facts)
+    assert compression.constants(own, 1000)[:3] == (None, None, 8)
+    with pytest.raises(ValueError, match="does not state its omega"):
+        compression.message(own, 1000)

@@ -17,6 +17,7 @@ from bagua_jax.experiments._commands import (
     base,
     idle_flags,
     objects,
+    problem_fields,
     process,
     usual_names,
 )
@@ -60,7 +61,13 @@ def run(
         **fields: fields of the config, which act like their flags. An object may stand
             in the place of any ``module:name``. An ``optimizer`` without a name changes
             that of the config. ``sweep`` adds fields to the config's grid, and
-            ``sweep=None`` runs the config without its grid.
+            ``sweep=None`` runs the config without its grid. A learning rate may be an
+            optax schedule. ``task`` may be a problem of ``theory.from_loss``, which
+            sets ``workers``, ``sharding`` and ``batch_size``; a keyword or a grid may
+            change the last. Its batches are drawn with replacement, except under
+            ``local_epochs``. Its metrics are ``gap``, ``distance_to_optimum`` and
+            ``loss``. The ``floor`` of ``theory.predict`` is the mean of that distance's
+            square, plus ``consensus/distance_sq`` if the workers' models differ.
 
     Returns:
         The runs, in the order of the algorithms and then of the grid. In a sweep a run
@@ -112,6 +119,7 @@ def _command_of(
 ) -> RunCommand | SweepCommand:
     """Return the command whose flags are the keywords."""
     _refuse_other_flags(keywords)
+    source = problem_fields.applied(source, keywords)
     writer = writer or objects.Writer()
     fields = writer.write(keywords)
     if not isinstance(source, ExperimentConfig):

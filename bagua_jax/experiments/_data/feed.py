@@ -8,7 +8,8 @@ import jax
 import numpy as np
 
 from bagua_jax.experiments._data import cohorts, partitions
-from bagua_jax.experiments.config import Conditions, _sharding
+from bagua_jax.experiments.config import Conditions, ConfigError, _sharding
+from bagua_jax.experiments.tasks._from_loss import ProblemData
 from bagua_jax.experiments.tasks.data import Data, Shards, generator
 
 _MAX_SHARED = 4_096  # samples up to which `Shards` draws all orders once for a sweep
@@ -135,6 +136,8 @@ def feed(run: Conditions, data: Data, *, order_matters: bool = False) -> Feed:
         ConfigError: if the data cannot be split so, or a batch is larger than one of
             equal shards.
     """
+    if isinstance(data, ProblemData):
+        return _of_problem(run, data)
     if _sharding.read(run.sharding)[0] in _sharding.EQUAL and not run.local_epochs:
         return _of_equal_shards(run, data, order_matters)
     members = partitions.split(run, data)
@@ -143,6 +146,29 @@ def feed(run: Conditions, data: Data, *, order_matters: bool = False) -> Feed:
         return Feed(run, data.train, members, sizes, int(sizes.max()), None)
     draw = _cycling(run, members, run.samples, sizes)
     return Feed(run, data.train, members, sizes, run.samples, draw)
+
+
+def _of_problem(run: Conditions, data: ProblemData) -> Feed:
+    """Feed each worker its own rows, drawn with replacement as in ``theory``."""
+    if (run.workers, run.sharding) != (data.fields["workers"], data.fields["sharding"]):
+        stated = ", ".join(f"{name}: {x}" for name, x in data.fields.items())
+        raise ConfigError(
+            f"task: a problem states which rows each worker has; got workers: "
+            f"{run.workers} and sharding: {run.sharding}. Write {stated}; or pass "
+            "another split to theory.from_loss."
+        )
+    members = np.array(partitions.split(run, data))
+    n, samples = members.shape
+    sizes = np.full(n, samples)
+    size = run.samples
+    if size == "full":
+        return Feed(run, data.train, [*members], sizes, samples, None)
+
+    def draw(step: int, clients: Any) -> np.ndarray:
+        places = generator(run.seed, "draw", step).integers(samples, size=(n, size))
+        return np.take_along_axis(members, places, 1)[clients]
+
+    return Feed(run, data.train, [*members], sizes, size, draw)
 
 
 def _of_equal_shards(run: Conditions, data: Data, order_matters: bool) -> Feed:

@@ -68,13 +68,23 @@ class LossProblem:
         except _derived.NoPredictionError as error:
             raise ValueError(f"from_loss: {error}.") from None
 
-    @functools.cached_property
+    @property
     def _minimum(self) -> np.ndarray:
         """The optimum [d]; a ``NoPredictionError`` if there is none."""
+        if isinstance(self._search, str):
+            raise _derived.NoPredictionError(self._search)
+        return self._search
+
+    @functools.cached_property
+    def _search(self) -> np.ndarray | str:
+        """The optimum, or why there is none: a failed search is the slowest."""
         start = self._layout.vectors(self.params, (), "from_loss")
         # The first use may be inside of a traced function, such as ``observe``.
         with eval_context(), _derived.reading("from_loss"):
-            return optimum.minimize(self._full, self._columns, start)
+            try:
+                return optimum.minimize(self._full, self._columns, start)
+            except _derived.NoPredictionError as error:
+                return str(error)
 
     @functools.cached_property
     def _expansion(self) -> linear.Expansion:

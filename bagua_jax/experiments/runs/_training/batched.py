@@ -96,7 +96,10 @@ def flops(run: Run, task: Task) -> float:
     data = data_of(task, run.seed, run.workers)
     size = feed(run, data).batch_size // run.accumulate
     batch = jax.tree.map(
-        lambda x: jax.ShapeDtypeStruct((size, *x.shape[1:]), x.dtype), data.train
+        lambda x: jax.ShapeDtypeStruct(
+            (size, *x.shape[1:]), jax.dtypes.canonicalize_dtype(x.dtype)
+        ),
+        data.train,
     )
     one_batch = dataclasses.replace(run, accumulate=1, compute="float32")
     step = jax.jit(gradient(one_batch, task, jax.value_and_grad))

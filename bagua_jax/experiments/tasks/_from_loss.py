@@ -1,0 +1,91 @@
+"""A problem of ``theory.from_loss`` as a task, with the batches that theory assumes."""
+
+import sys
+from typing import TYPE_CHECKING, Any, TypeGuard
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from bagua_jax._internal import precision
+from bagua_jax._internal.warning import warn
+from bagua_jax.experiments.tasks._owners import _Owned
+from bagua_jax.experiments.tasks.base import Task
+
+if TYPE_CHECKING:
+    from bagua_jax.theory._losses.problem import LossProblem
+
+
+class ProblemData(_Owned):
+    """Rows that their workers draw with replacement.
+
+    Attributes:
+        fields: the problem's :func:`fields_of`.
+    """
+
+    fields: dict[str, Any]
+
+    def _replace(self, **changes: Any) -> Any:  # pyright: ignore
+        data = ProblemData(**self._asdict() | changes)
+        vars(data).update(vars(self))
+        return data
+
+
+def is_problem(thing: object) -> "TypeGuard[LossProblem]":
+    """Return whether ``from_loss`` made this; other tasks need not import theory."""
+    module = sys.modules.get("bagua_jax.theory._losses.problem")
+    return module is not None and isinstance(thing, module.LossProblem)
+
+
+def fields_of(problem: "LossProblem") -> dict[str, Any]:
+    """Return the fields of a config that a problem states."""
+    batch_size = problem._batch_size or "full"
+    return {"workers": problem.n, "sharding": "natural", "batch_size": batch_size}
+
+
+def task_of(problem: "LossProblem") -> Task:
+    """Return the task. Its metrics are of the workers' mean loss on all rows."""
+    train = [a.reshape(-1, *a.shape[2:]) for a in problem._columns]
+    owners = np.repeat(np.arange(problem.n), problem._samples)
+
+    def init(key):
+        return jax.tree.map(lambda x: jnp.asarray(x, float), problem.params)
+
+    def loss(params, batch):
+        x = _vector(params)
+        fixed = jax.lax.stop_gradient(x)
+        value, gradient = problem._loss_on(len(batch[0])).value_and_grad(fixed, batch)
+        return value + jnp.sum(gradient * (x - fixed))  # its derivative is the gradient
+
+    def data(seed, workers):
+        test: dict[str, Any] = {"rows": problem._columns}
+        try:
+            test["optimum"] = problem._minimum
+        except ValueError as error:
+            warn(f"task: only the loss is recorded, and no gap, because {error}.")
+        found = ProblemData(train, owners, test)
+        found.owners = owners
+        found.fields = fields_of(problem)
+        return found
+
+    def evaluate(params, test):
+        of_workers = jax.vmap(problem._full.value_and_grad, (None, 0))
+        x = _vector(params)
+        losses, _ = of_workers(x, test["rows"])
+        if "optimum" not in test:
+            return {"loss": losses.mean()}
+        optimum = test["optimum"].astype(x.dtype)
+        least, _ = of_workers(optimum, test["rows"])
+        return {
+            "gap": jnp.mean(losses - least),
+            "distance_to_optimum": jnp.linalg.norm(x - optimum),
+            "loss": losses.mean(),
+        }
+
+    title = f"a loss of {problem.d:,} parameters on {len(owners):,} rows"
+    return Task(title, init, loss, data, evaluate)
+
+
+def _vector(params: Any) -> jax.Array:
+    leaves = jax.tree.leaves(precision.wide_floats(params))
+    return jnp.concatenate([jnp.ravel(x) for x in leaves])

@@ -21,7 +21,7 @@ from bagua_jax._internal.partials import unbound
 from bagua_jax._internal.replication import AxisName, worker_local
 from bagua_jax._internal.system.own_code import is_own_file
 from bagua_jax._internal.workarounds.numpy_constants import enable_x64
-from bagua_jax.entries import Placement
+from bagua_jax.entries import REGISTRY, Placement
 from bagua_jax.testing import _outcomes
 from bagua_jax.testing.base import chex, run_all
 from bagua_jax.traffic import Sends
@@ -735,19 +735,22 @@ def check_algorithm(
         >>> from bagua_jax.algorithms import gradient_allreduce
         >>> check_algorithm(gradient_allreduce, "gradient", workers=[1])
     """
-    from bagua_jax.theory import _by_name  # it imports the algorithms
-
     method, options = unbound(factory, options or {})
     if method is not factory:  # the checks choose the axis
         options.pop("axis_name", None)
-    name = method if isinstance(method, str) else _by_name.name_of(method)
-    if name and _by_name.is_known(name):
-        method = _by_name.entry_of(name).factory
-        placement = placement or _by_name.entry_of(name).placement
-    if isinstance(method, str) or placement is None:
+    if isinstance(method, str):
+        if method not in REGISTRY:
+            raise ValueError(
+                f"check_algorithm: no algorithm is called {method!r}. Import its "
+                "module first, such as bagua_jax.algorithms."
+            )
+        method = REGISTRY[method].factory
+    if placement is None and hasattr(method, "_entry"):
+        placement = vars(method)["_entry"].placement
+    if placement is None:
         raise ValueError(
-            "check_algorithm: needs a known name or an @algorithm function; got "
-            f'{factory!r}. For any other, pass its placement, such as "gradient".'
+            f"check_algorithm: {factory!r} has no decorator @algorithm, so pass its "
+            'placement, such as "gradient".'
         )
     case = Case(method, placement, options, floor, sends, oracle, tolerance)
     available = len(jax.devices())

@@ -64,7 +64,7 @@ class Weights:
         The loop's condition runs once more than its body.
         """
         self._loops.update({name, path} - {""})
-        given = self._trips.get(path, self._trips.get(name))
+        given = _stated(self._trips, path, name)
         trips = given if known is None else known
         trips = scoped_trips(path) if trips is None else trips
         if trips is not None:
@@ -86,7 +86,7 @@ class Weights:
         shown = _label(name, path)
         counts = [WireCount(tuple(part)) for part in parts]
         totals = [(c.bytes_per_worker, c.messages_per_worker) for c in counts]
-        shares = self._shares.get(path, self._shares.get(name))
+        shares = _stated(self._shares, path, name)
         if shares is None:
             shares = scoped_shares(path)
         if shares is None and np.allclose(totals, totals[0], rtol=1e-12):
@@ -117,7 +117,7 @@ class Weights:
             ("branch_shares", self._shares, self._conditionals),
             ("trip_counts", self._trips, self._loops),
         ):
-            if unknown := sorted(given.keys() - known):
+            if unknown := sorted(given.keys() - known - {*map(_plain, known)}):
                 raise ValueError(
                     f"{self._caller}: {argument} must use names of the program, which "
                     f"are {sorted(known)}; got {unknown}."
@@ -131,6 +131,16 @@ def _label(name: str, path: str) -> str:
 def weighted(collectives: Sequence[Collective], factor: float) -> list[Collective]:
     """Multiply the weights of collectives."""
     return [c._replace(weight=c.weight * factor) for c in collectives]
+
+
+def _plain(path: str) -> str:
+    """Remove the names of algorithms from a path; callers may leave them out."""
+    return re.sub(r"\balgorithm\.[^/()]+/?", "", path)
+
+
+def _stated(given: Mapping[str, Any], path: str, name: str) -> Any:
+    keys = path, _plain(path), name
+    return next((given[key] for key in keys if key in given), None)
 
 
 def scoped_shares(path: str) -> list[float] | None:

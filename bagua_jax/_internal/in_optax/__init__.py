@@ -60,7 +60,7 @@ def _fitted_update(update: Any, algorithm: place.Algorithm, /, *args, **kwargs) 
         if all(getattr(x, "size", 1) == 0 for x in jax.tree.leaves(updates)):
             return _nothing(updates, algorithm), state
         place.check(algorithm, updates)
-    with jax.named_scope(algorithm.name):  # for profiles
+    with jax.named_scope(f"algorithm.{algorithm.name}"):  # for profiles
         return unit_axes.hidden(update)(*args, **kwargs)
 
 

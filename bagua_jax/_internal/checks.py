@@ -105,15 +105,25 @@ def params_for(
     return other
 
 
-def pair_of(result: Any, caller: str, first: str) -> tuple[Any, Any]:
-    """Return the two results of an algorithm's step; ``first`` names the first one."""
+def pair_of(result: Any, like: Any, caller: str, first: str) -> tuple[Any, Any]:
+    """Check that a step has returned a tree ``like``, named ``first``, and a state."""
     is_tree = result is None or isinstance(result, Mapping | jax.Array)
     if is_tree or (isinstance(result, tuple | list) and len(result) != 2):
         raise ValueError(
             f"{caller}: step must return the pair ({first}, state); got "
             f"{structures.describe(result)}."
         )
-    return result
+    tree, state = result
+    if (
+        jax.tree.structure(tree)
+        != jax.tree.structure(like)
+        == jax.tree.structure(state)
+    ):
+        raise ValueError(
+            f"{caller}: step must return the pair ({first}, state), in this order. Its "
+            f"first result, {structures.describe(tree)}, is not like the parameters."
+        )
+    return tree, state
 
 
 def _structure_and_shapes(tree: Any) -> tuple[Any, list[tuple[int, ...]]]:

@@ -12,7 +12,7 @@ import optax
 from jax.typing import ArrayLike
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import briefings, checks, replication, state_fields
+from bagua_jax._internal import briefings, checks, replication, state_fields, structures
 from bagua_jax._internal.jaxprs.weighting import with_weights
 from bagua_jax._internal.local_steps import Briefing, Place, Reader, UnequalSteps
 from bagua_jax._internal.worker_weights import is_one
@@ -171,9 +171,12 @@ class Client:
             old, _ = carry
             new = (exchange(*old),) if is_single else tuple(exchange(*old))
             if jax.tree.structure(new) != jax.tree.structure(old):
+                found = structures.change(old, new, "values") or (
+                    f"{jax.tree.structure(old)} became {jax.tree.structure(new)}"
+                )
                 raise ValueError(
                     "client.at_end: the function must return its arguments' structure, "
-                    f"{jax.tree.structure(old)}; got {jax.tree.structure(new)}."
+                    f"but {found}."
                 )
             new = jax.tree.map(_in_dtype_of, new, old)
             return replication.vary_like((new, [numbers[x] for x in names]), carry)

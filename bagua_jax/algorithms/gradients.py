@@ -48,7 +48,7 @@ def transform(
         plan = buckets.plan(updates, bucket_bytes, axis_name)
         bound = given_to(step, extra_args, caller)
         result = bound(updates, state, params, plan)
-        new_updates, state = checks.pair_of(result, caller, "updates")
+        new_updates, state = checks.pair_of(result, updates, caller, "updates")
         return optax.tree.cast_like(new_updates, updates), state
 
     tx = optax.GradientTransformationExtraArgs(init_fn, update_fn)

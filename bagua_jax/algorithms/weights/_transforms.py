@@ -132,7 +132,7 @@ def _build(
         given = given_to(step, extra_args, caller)
 
         def checked(*args):
-            return checks.pair_of(given(*args), caller, "model")
+            return checks.pair_of(given(*args), params, caller, "model")
 
         bound = checked
 

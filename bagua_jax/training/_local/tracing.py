@@ -206,7 +206,7 @@ def _advice(
 
 def _is_number(x: jax.ShapeDtypeStruct) -> bool:
     """Return whether a type is that of a Python number."""
-    return not x.shape and (x.weak_type or x.dtype == bool)
+    return not x.shape and x.weak_type
 
 
 def follow(

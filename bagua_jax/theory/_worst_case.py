@@ -352,20 +352,24 @@ def _refusing(algorithm: Any) -> Iterator[None]:
     try:
         yield
     except _derived.NoPredictionError as error:
-        raise ValueError(f"{_CALLER}: {name!r} has no proof: {error}.") from None
+        raise ValueError(
+            f"{_CALLER}: {name!r} has no proof: {error}."
+        ) from error.__cause__
     except NameError as error:
         if "axis" not in str(error) or error.name:  # a misspelled variable
             raise
         raise ValueError(
             f'{_CALLER}: the transform must use the axis "{AXIS}". {error}'
-        ) from None
+        ) from error
     except ValueError as error:
         caller, _, why = str(error).partition(": ")
         if caller != "predict":
             raise
         if re.search("'compressor' is|argument:? 'compressor'", why):
             why += " A compressor is passed exactly if you give delta= or omega=."
-        raise ValueError(f"{_CALLER}: {why.replace('prediction', 'proof')}") from None
+        raise ValueError(
+            f"{_CALLER}: {why.replace('prediction', 'proof')}"
+        ) from error.__cause__
 
 
 def _of_problems(problems: Problems, classes: list[Compressors]) -> list[str]:

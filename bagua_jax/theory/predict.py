@@ -18,6 +18,7 @@ from bagua_jax.theory import (
     moments,
 )
 from bagua_jax.theory._closed_forms import COVERED, NoClosedFormError
+from bagua_jax.theory._derived.step import BrokenStepError
 from bagua_jax.theory._losses.problem import LossProblem
 from bagua_jax.theory.problems import Quadratic
 
@@ -306,10 +307,12 @@ def _refusing(algorithm: Any) -> Iterator[None]:
         yield
     except _derived.NoPredictionError as error:
         name = getattr(algorithm, "__name__", algorithm)
+        cure = " Measure it with theory.simulate."
+        if isinstance(error, BrokenStepError):
+            cure = ""
         raise ValueError(
-            f"predict: {name!r} has no prediction: {error}. Measure it with "
-            "theory.simulate."
-        ) from None
+            f"predict: {name!r} has no prediction: {error}.{cure}"
+        ) from error.__cause__
 
 
 def _require_quadratic(problem: Quadratic | LossProblem, what: str) -> None:

@@ -93,7 +93,7 @@ class Code:
                 raise ValueError(
                     f'predict: the transform must use the axis "{AXIS}". Pass '
                     f'axis_name="{AXIS}". The error was: {error}'
-                ) from None
+                ) from error
             except (TypeError, ValueError):
                 if not self._is_traced:
                     raise

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import eval_jaxpr
 
+from bagua_jax._internal import structures
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import draws, forms, kinds, rewriting
 from bagua_jax._internal.workarounds.numpy_constants import without_float64
@@ -41,6 +42,10 @@ def quick_jit(function: Callable[..., Any]) -> Callable[..., Any]:
     if jax.__version_info__ < (0, 11):  # later versions of XLA lack the option
         options["xla_cpu_use_fusion_emitters"] = False
     return jax.jit(function, compiler_options=options)
+
+
+class BrokenStepError(NoPredictionError):
+    """The step cannot be repeated, so a simulation would fail too."""
 
 
 class Step:
@@ -126,17 +131,17 @@ class Step:
         closed, second = jax.make_jaxpr(step, return_shape=True)(
             rate, hessians, first, x
         )
+        if [a.shape for a in closed.out_avals] != [
+            a.shape for a in self._init.out_avals
+        ]:
+            raise BrokenStepError(
+                "its updates or its new state have other shapes than the parameters "
+                f"and the state of init: {_change(first, second)}"
+            )
         if _types(first[1]) != _types(second[1]):  # a float32 state may become wider
             first = x, second[1]
             closed = jax.make_jaxpr(step)(rate, hessians, first, x)
         paths, leaves = zip(*jax.tree.leaves_with_path(first), strict=True)
-        if len(closed.out_avals) != len(self._init.out_avals) or [
-            a.shape for a in closed.out_avals
-        ] != [a.shape for a in self._init.out_avals]:
-            raise NoPredictionError(
-                "its updates or its new state have other shapes than the parameters "
-                "and the state of init"
-            )
         self._dtype, self._leaves = dtype, leaves
         self._live, self._body = prune(closed, skipped=2)
         _, reads = rewriting.only_outputs(self._body, [True] * len(self._live))
@@ -220,6 +225,12 @@ class Step:
                 if numbers.dtype.kind in "if":
                     found |= {abs(a) for a in numbers.ravel().tolist()}
         return sorted(int(a) for a in found if 1 < a < 2**30 and a == int(a))
+
+
+def _change(before: tuple[Any, Any], after: tuple[Any, Any]) -> str:
+    """Name the leaf of ``(params, state)``, each [n, ...], that a step reshapes."""
+    old, new = jax.tree.map(lambda x: x.update(shape=x.shape[1:]), (before, after))
+    return structures.change(old[1], new[1]) or structures.change(old[0], new[0], "x")
 
 
 def prune(

@@ -16,6 +16,7 @@ from jax.extend.core import Primitive
 from jax.interpreters import ad, batching
 
 from bagua_jax import compressors, primitives
+from bagua_jax._internal import structures
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import flow, forms, kinds, running
 from bagua_jax.theory._by_name import AXIS, update
@@ -129,9 +130,10 @@ def traced(
         return jax.tree.map(jnp.add, x, moves), state
 
     init, both = trace(lambda x: (x, make().init(x)))(like)
-    closed, _ = trace(step)(both, like)
+    closed, after = trace(step)(both, like)
     if [a.shape for a in closed.out_avals] != [a.shape for a in init.out_avals]:
-        raise NoPredictionError("a step changes the shapes of its state")
+        change = structures.change(both[1], after[1]) or "the update has another shape"
+        raise NoPredictionError(f"a step changes the shapes of its state: {change}")
     return init, closed, both
 
 

@@ -152,12 +152,14 @@ def _read_all(
         if given is not None:
             raise
         if "shapes" not in str(error):
-            error.add_note("worst_case: for code that needs your model, pass params=.")
+            error.add_note(
+                f"worst_case: without params=, the model has the shape {_VECTOR}."
+            )
             raise
         raise NoPredictionError(
             f"it must treat all coordinates alike, but with {_VECTOR[0]} of them: "
             f"{error} If it is written for one model, pass params="
-        ) from None
+        ) from error
     method = run(program)
     with _saying("in float32"):
         rounded = run(trace(model))

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 from jax.core import eval_jaxpr
 
+from bagua_jax._internal import debugging
 from bagua_jax._internal.compiling import compile_once
 from bagua_jax._internal.jaxprs import draws, forms, running
 from bagua_jax._internal.warning import warn
@@ -25,7 +26,7 @@ def compile_now(function: Callable[..., Any], *args: Any) -> Callable[..., Any]:
     ``jax.jit`` keeps the trace of a function object, also after a global or a
     closed-over value has changed.
     """
-    if jax.config.values["jax_disable_jit"]:
+    if debugging.is_eager():
         return function
     closed, shapes = jax.make_jaxpr(lambda *xs: function(*xs), return_shape=True)(*args)
     body = forms.Body.of(closed)
@@ -34,8 +35,11 @@ def compile_now(function: Callable[..., Any], *args: Any) -> Callable[..., Any]:
     def program(consts, leaves):
         return eval_jaxpr(body.jaxpr, consts, *leaves)
 
-    lowered = jax.jit(program, keep_unused=True).lower(*inputs)
-    compiled = compile_once(lowered)
+    jitted = jax.jit(program, keep_unused=True)
+    if debugging.is_on():
+        compiled = debugging.watched(jitted)
+    else:
+        compiled = compile_once(jitted.lower(*inputs))
     results = jax.tree.structure(shapes)
     return lambda *xs: results.unflatten(compiled(inputs[0], jax.tree.leaves(xs)))
 

@@ -53,6 +53,8 @@ def watched(
             result = fn(*jax.tree.map(_copy, args))
             arrays = [*filter(origins.has_floats, jax.tree.leaves(select(result)))]
             found = [k for k in forbidden if any(_TESTS[k](x).any() for x in arrays)]
+        if found and is_eager():
+            fn(*args)  # JAX stops at the operation, in frames that hold their values
         if found:
             error = _located(lambda *xs: select(fn(*xs)), args, found)
             raise error or FloatingPointError(

@@ -7,6 +7,7 @@ import jax
 import numpy as np
 
 from bagua_jax import processes
+from bagua_jax._internal import debugging
 from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax._internal.system import stopping
 from bagua_jax.experiments.runs._federated.dealing import Dealer, Device
@@ -39,15 +40,18 @@ class Epochs:
         divides = not functions.needs_samples
         self._dealer = Dealer(devices.for_cohorts(run), run.taking, divides=divides)
         self._begin = jax.jit(functions.begin)
-        self._local_step = jax.jit(functions.local_step)
+        self._local_step = debugging.watched(
+            jax.jit(functions.local_step),
+            lambda x: (x.state, x.updates, reports.loss_in(x.report)),
+        )
         self._hand_over = jax.jit(functions.hand_over)
         whole: Tree = self._dealer.whole
-        self._end = jax.jit(
-            functions.end, out_shardings=Outcome(whole, None, whole, whole)
-        )
+        end = jax.jit(functions.end, out_shardings=Outcome(whole, None, whole, whole))
+        self._end = debugging.watched(end, lambda x: (x.server, x.clients))
         self._beating = threading.Lock()
         self._signals = stopping.of_this_thread()
-        self._compile(state.cohort)
+        if not debugging.is_on():  # its round is no part of the run
+            self._compile(state.cohort)
 
     def take(
         self, state: RoundState, step: int, most: int

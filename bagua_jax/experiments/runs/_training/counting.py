@@ -33,6 +33,7 @@ WIRE_METRICS = (
 )
 
 
+@jax.disable_jit(False)
 def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | None:
     """Compile the step of a simulated run for host devices, to count its traffic.
 

@@ -12,7 +12,7 @@ from jax.sharding import Mesh
 
 from bagua_jax import Workers, processes
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments.config import Run, catalog, optimizers
+from bagua_jax.experiments.config import Run, catalog, names, optimizers
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     Diverged,
@@ -371,6 +371,11 @@ class Member:
 def _divergence_advice(run: Run, step: int, before: int = 0) -> str:
     """Suggest a fix for a loss that is not finite."""
     general = "Lower the learning rate, or compress less."
+    if names.is_own(run.algorithm.name):
+        general = (
+            "To see the line that first computes a NaN, set JAX's option "
+            f"jax_debug_nans (JAX_DEBUG_NANS=1). If the numbers only grow: {general}"
+        )
     rate = optimizers.rate(
         catalog.learning_rate(run), before + run.steps, "learning_rate"
     )

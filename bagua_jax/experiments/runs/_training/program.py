@@ -14,6 +14,7 @@ from bagua_jax import (
     diagnostics,
     worker_local,
 )
+from bagua_jax._internal import debugging
 from bagua_jax._internal.compiling import compile_once
 from bagua_jax._internal.compiling import (
     forget_compiled as forget_compiled,
@@ -148,6 +149,11 @@ def build(
     mapped = workers.spmd(step, in_specs=(specs, workers.spec), donate_argnums=donated)
     if workers.mesh is None:  # the caller compiles it, perhaps into a loop
         return Program(workers, state, mapped, checksums, text, stacked)
+    if debugging.is_eager():
+        raise ConfigError(
+            f"where: jax_disable_jit needs simulated workers; got {run.where}. Use "
+            "--where simulate."
+        )
     mesh: Any = workers.mesh
     step = compile_once(mapped.lower(state, workers.stack(batch)), mesh.devices.flat)
     # With several workers on a device, the compiled step has the bytes of a device.
@@ -157,6 +163,8 @@ def build(
     elif run.overlap:
         step = _split_step_for_overlap(workers, run, task, initial)
         step(state, workers.stack(batch))  # compile before steps are timed
+    elif debugging.is_on():
+        step = mapped
     return Program(workers, state, step, checksums, text, stacked)
 
 

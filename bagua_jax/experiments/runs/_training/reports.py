@@ -39,6 +39,11 @@ def unpack(table: np.ndarray, recorded: Iterable[str]) -> dict[str, np.ndarray]:
     return {name: table[..., i] for i, name in enumerate(names(recorded))}
 
 
+def loss_in(table: jax.Array) -> jax.Array:
+    """Return the losses of vectors [..., numbers]; others may be NaN on purpose."""
+    return table[..., names(()).index(LOSS)]
+
+
 def further_means(numbers: Mapping[str, np.ndarray], row: int) -> dict[str, float]:
     """Average one step's numbers besides the loss; NaN stands for "not recorded"."""
     return {

@@ -3,13 +3,14 @@
 import functools
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from bagua_jax._internal import debugging
 from bagua_jax._internal.compiling import compile_once
 from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax.experiments._data import cohorts
@@ -19,7 +20,7 @@ from bagua_jax.experiments.runs._training import float64
 from bagua_jax.experiments.runs._training.gradients import is_stateful
 from bagua_jax.experiments.runs._training.needs import Needs, needs_of
 from bagua_jax.experiments.runs._training.program import Program
-from bagua_jax.experiments.runs._training.reports import names
+from bagua_jax.experiments.runs._training.reports import loss_in, names
 from bagua_jax.experiments.runs._training.step import Inputs, TrainState, Turn
 from bagua_jax.experiments.tasks import Data, Task
 
@@ -147,7 +148,10 @@ class Single:
     def __init__(self, program: Program, sources: Sequence[Source]):
         sources = distinct(sources)[0] if sources[0].is_shared else sources
         self._program, self._sources, self._step = program, sources, program.step
-        if program.workers.mesh is None:  # compile before steps are timed
+        is_simulated = program.workers.mesh is None
+        if debugging.is_on() and (is_simulated or hasattr(program.step, "trace")):
+            self._step = _watched(program.step)
+        elif is_simulated:  # compile before steps are timed
             args = _as_argument(program.step), program.state, self._batch(0)
             compiled = compile_once(_call.lower(*args))
             self._step = lambda state, batch: compiled(args[0], state, batch)
@@ -230,6 +234,9 @@ class Many:
             table = jnp.zeros((self._room, *shape), dtype)
             return jax.lax.fori_loop(0, count, one, (state, table))
 
+        if debugging.is_on():
+            self._steps = _watched(steps)
+            return
         args = self._step, program.state, self._data, self._turns, np.int32(1)
         lowered = jax.jit(steps, donate_argnums=1).lower(*args)
         self._steps = compile_once(lowered, **_options(program))
@@ -257,6 +264,11 @@ class Many:
         each = (time.perf_counter() - begun) / count
         self._pace = max(1, min(8 * self._pace, _MAX_STEPS, int(_CALL_S / each)))
         return state, reports
+
+
+def _watched(step: Callable[..., Any]) -> Callable[..., Any]:
+    """Prepare a step for JAX's debugging flags, instead of compiling it ahead."""
+    return debugging.watched(jax.jit(step), lambda out: (out[0], loss_in(out[1])))
 
 
 def _options(program: Program) -> dict[str, Any]:

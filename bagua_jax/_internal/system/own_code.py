@@ -51,6 +51,15 @@ def own_frames(entry: TracebackType | None) -> TracebackType | None:
     return own
 
 
+def end_at_cause(error: BaseException) -> None:
+    """Let a traceback end in the user's frames of its cause, where a debugger opens."""
+    cause = error
+    while cause := cause.__cause__:
+        if frames := own_frames(cause.__traceback__):
+            error.__traceback__ = frames
+            return
+
+
 def _is_own_code(path: str) -> bool:
     """Return whether code is from the user's file, or from a cell, which has none."""
     is_cell = path in linecache.cache and not is_installed(path)

@@ -7,12 +7,17 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import tyro
 
 from bagua_jax.experiments._commands.terminal import interruptible
-from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, Run
+from bagua_jax.experiments.config import (
+    AlgorithmConfig,
+    ExperimentConfig,
+    Run,
+    _keywords,
+)
 from bagua_jax.experiments.config.messages import ConfigError, RunError, shorten
 from bagua_jax.experiments.runs._files import old_names
 from bagua_jax.experiments.runs._files.folders import SUMMARY, holding
@@ -57,13 +62,13 @@ class Outcome:
     status: int
     runs: Sequence[Run] = ()
     failures: Sequence[str] = ()
-    cause: Exception | None = None
+    cause: BaseException | None = None
 
 
 def complain(message: str, status: int) -> int:
     """Print an error to stderr, and return the exit status."""
     with contextlib.suppress(OSError):  # stderr may be a log on a full disk
-        print(shorten(f"bagua-jax: {message}"), file=sys.stderr)
+        print(shorten(f"bagua-jax: {_keywords.spoken(message)}"), file=sys.stderr)
     return status
 
 
@@ -81,10 +86,14 @@ def console(*, quiet: bool = False) -> "Console":
 
     from bagua_jax.experiments.runs._training.progress import is_in_notebook
 
+    class Translating(Console):
+        def render_str(self, text: str, **options: Any) -> Any:
+            return super().render_str(_keywords.spoken(text), **options)
+
     interruptible()
     # Print text without markup: a folder may be called "runs [old]".
     make = functools.partial(
-        Console, quiet=quiet, markup=False, emoji=False, highlight=False
+        Translating, quiet=quiet, markup=False, emoji=False, highlight=False
     )
     if is_in_notebook():  # a cell has no cursor that could move up to redraw a bar
         make = functools.partial(make, force_terminal=False, force_jupyter=False)

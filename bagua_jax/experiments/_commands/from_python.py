@@ -26,7 +26,13 @@ from bagua_jax.experiments._commands import sweep as sweep_command
 from bagua_jax.experiments._commands.fields import completed, defaults
 from bagua_jax.experiments._commands.run import RunCommand
 from bagua_jax.experiments._commands.sweep import SweepCommand
-from bagua_jax.experiments.config import ExperimentConfig, OptimizerConfig, _code, sweep
+from bagua_jax.experiments.config import (
+    ExperimentConfig,
+    OptimizerConfig,
+    _code,
+    _keywords,
+    sweep,
+)
 from bagua_jax.experiments.config._files import dump_to_run
 from bagua_jax.experiments.config._methods import optimizer_to_dict
 from bagua_jax.experiments.config.messages import ConfigError, RunError, quote
@@ -36,6 +42,7 @@ from bagua_jax.experiments.runs._training import devices, float64, sources
 from bagua_jax.experiments.runs.finished import Finished
 
 
+@_keywords.in_python
 def run(
     config: str | os.PathLike[str] | Mapping[str, object] | ExperimentConfig,
     *,

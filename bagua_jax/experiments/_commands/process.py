@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Iterator
 
 from bagua_jax._internal import renamed
-from bagua_jax.experiments.config import _caches, _code
+from bagua_jax.experiments.config import _caches, _code, _keywords
 from bagua_jax.experiments.config.messages import ConfigError
 
 _CACHE_FOLDER = "jax_compilation_cache_dir"
@@ -31,6 +31,8 @@ def borrowed(show: Callable[..., None]) -> Iterator[None]:
     def show_once(message, *args, **kwargs):
         if str(message) not in shown:
             shown.add(str(message))
+            if (text := _keywords.spoken(str(message))) != str(message):
+                message = type(message)(text)
             show(message, *args, **kwargs)
 
     _caches.clear()

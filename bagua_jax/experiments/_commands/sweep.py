@@ -25,6 +25,7 @@ from bagua_jax.experiments._commands.run import headline
 from bagua_jax.experiments.config import ExperimentConfig, Run, require_ranges, sweep
 from bagua_jax.experiments.config.messages import (
     ConfigError,
+    RunError,
     quote,
 )
 from bagua_jax.experiments.runs._files import folders
@@ -207,7 +208,7 @@ def execute(command: SweepCommand) -> base.Outcome:
         seats = devices.divide("sweep", command.processes, each)
         sweep_runs.train_in_processes(words, seats, runs, folder, console)
         failures = [
-            f"{run.folder.name}: see its log.txt"
+            RunError(f"{run.folder.name}: see its log.txt")
             for run in runs
             if not (run.folder / SUMMARY).exists()
         ]
@@ -216,10 +217,12 @@ def execute(command: SweepCommand) -> base.Outcome:
     return _outcome([*found.values()], failures)
 
 
-def _outcome(runs: Sequence[Run], failures: Sequence[str]) -> base.Outcome:
+def _outcome(runs: Sequence[Run], failures: Sequence[RunError]) -> base.Outcome:
     for failure in failures:
         base.complain(f"failed: {failure}", base.FAILED)
-    return base.Outcome(base.FAILED if failures else 0, runs, failures)
+    if not failures:
+        return base.Outcome(0, runs)
+    return base.Outcome(base.FAILED, runs, [*map(str, failures)], failures[0].__cause__)
 
 
 def _require_a_job_for_each_run(

@@ -76,18 +76,26 @@ def _state_of(run: Run, journal: attempts.Journal) -> tuple[str, str]:
     return "unfinished", f", {saved}; {journal.ending}"
 
 
-def train_runs(runs: Sequence[Run], load: "Load", console) -> list[str]:
-    """Train runs, several at once if possible; return a line for each failure."""
+def train_runs(runs: Sequence[Run], load: "Load", console) -> list[RunError]:
+    """Train runs, several at once if possible; return an error for each failure."""
     from bagua_jax.experiments.runs._training import batched, checks
     from bagua_jax.experiments.runs._training.progress import duration
 
     kinds: dict[str, list[Run]] = {}
-    failures, finished = [], 0
+    failures: list[RunError] = []
+    finished = 0
+
+    def note_failure(error: RunError) -> None:
+        if failures:  # a traceback holds the state of its run, so keep only the first
+            error.__cause__ = None
+        failures.append(error)
+
     for run in runs:
         if (run.folder / SUMMARY).exists():
             finished += 1
             end = _train_single(run, load(run.task))  # repairs damaged files
-            failures += [end] if isinstance(end, str) else []
+            if isinstance(end, RunError):
+                note_failure(end)
         else:
             kinds.setdefault(batched.kind(run), []).append(run)
     if firsts := [own[0] for own in kinds.values()]:  # report mistakes once
@@ -98,8 +106,8 @@ def train_runs(runs: Sequence[Run], load: "Load", console) -> list[str]:
         for ended in _train_batched(own, load(own[0].task), console):
             for run, end in ended:
                 done += 1
-                if isinstance(end, str):
-                    failures.append(end)
+                if isinstance(end, RunError):
+                    note_failure(end)
                     result = "failed"
                 elif not end:  # only the first process has the summary
                     continue
@@ -130,7 +138,7 @@ def _failed_last(groups: list[list[Run]]) -> list[list[Run]]:
 
 def _train_batched(
     runs: Sequence[Run], task: "Task", console
-) -> Iterator[list[tuple[Run, dict[str, Any] | str]]]:
+) -> Iterator[list[tuple[Run, dict[str, Any] | RunError]]]:
     """Train runs that can be batched into one program (equal ``batched.kind``).
 
     Yield a list for each program, which pairs each run with its summary or with the
@@ -165,12 +173,12 @@ def _train_batched(
                 yield from _train_batched(part, task, console)
             continue
         yield [
-            (run, _failure_message(run, end) if isinstance(end, Exception) else end)
+            (run, _failure(run, end) if isinstance(end, Exception) else end)
             for run, end in zip(batch, ends, strict=True)
         ]
 
 
-def _train_single(run: Run, task: "Task", console=None) -> dict[str, Any] | str:
+def _train_single(run: Run, task: "Task", console=None) -> dict[str, Any] | RunError:
     """Train one run; return its summary, or why it failed."""
     from bagua_jax.experiments import tasks
     from bagua_jax.experiments.runs._training import float64, progress, train
@@ -185,7 +193,7 @@ def _train_single(run: Run, task: "Task", console=None) -> dict[str, Any] | str:
     except train.Stopped:  # only this process has failed, and the others wait for it
         raise
     except (ConfigError, RunError) as error:
-        return _failure_message(run, error)
+        return _failure(run, error)
 
 
 @contextlib.contextmanager
@@ -201,8 +209,10 @@ def failing(runs: Sequence[Run]) -> Iterator[None]:
         raise
 
 
-def _failure_message(run: Run, error: Exception) -> str:
-    return f"{run.folder.name}: {error}"
+def _failure(run: Run, error: Exception) -> RunError:
+    failure = RunError(f"{run.folder.name}: {error}")
+    failure.__cause__ = error
+    return failure
 
 
 def train_in_processes(

@@ -12,6 +12,7 @@ import optax
 
 from bagua_jax import aggregators, compressors, stacking
 from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal.system.own_code import last_own_frame
 from bagua_jax._internal.warning import warn
 from bagua_jax.algorithms import Memory
 from bagua_jax.experiments.config import (
@@ -20,6 +21,7 @@ from bagua_jax.experiments.config import (
     Run,
     _arguments,
     _chain,
+    _faults,
     _formulas,
     _kinds,
     _paths,
@@ -153,9 +155,15 @@ def relaxation(
         with warnings.catch_warnings():
             if algorithm.may_diverge:  # the user expects problems
                 warnings.simplefilter("ignore", UserWarning)
-            return factory(**arguments, axis_name=axis_name)
+            tx = factory(**arguments, axis_name=axis_name)
     except Exception as error:
-        raise refusal(run, error) from None
+        raise refusal(run, error) from error
+    if tx is None:
+        raise ConfigError(
+            f"algorithms.{run.label}: {algorithm.name} must return an optax transform, "
+            "such as gradients.transform(...); got None."
+        )
+    return tx
 
 
 def _updates(run: Run, argument: str, rate: Any, where: str) -> int:
@@ -296,7 +304,7 @@ def endless(run: Run) -> Run:
 
 
 def trace_step(run: Run) -> None:
-    """Trace a step on a vector; if the algorithm names layers, on the task's model."""
+    """Trace a step on a vector; if that fails, the task's model decides."""
     tx = transform(run, axis_name="workers", turns=MAX_TRACED_STEPS)
     workers = min(run.peers, run.taking)
     dtype = jnp.result_type(float) if run.compute == "float64" else jnp.float32
@@ -314,14 +322,32 @@ def trace_step(run: Run) -> None:
     if keys := run.algorithm.arguments.get("layers"):
         params = dict.fromkeys([keys] if isinstance(keys, str) else keys, params)
     try:
-        try:
-            trace(params)
-        except (AttributeError, LookupError, TypeError):
-            from bagua_jax.experiments._data.lengths import model_of  # needs the task
-
-            trace(model_of(run))
+        return trace(params)
+    except Warning:  # from python -W error
+        raise
     except Exception as error:
-        raise refusal(run, error) from None
+        on_vector = error
+    try:
+        params = _model_of(run)
+    except Exception as error:
+        cause = error if last_own_frame(on_vector) else on_vector
+        raise refusal(run, cause) from cause
+    try:
+        trace(params)
+    except Exception as error:
+        raise fault(run, error) or refusal(run, error) from error
+
+
+def _model_of(run: Run) -> optax.Params:
+    from bagua_jax.experiments._data.lengths import model_of  # needs the task
+
+    return model_of(run)
+
+
+def fault(run: Run, error: Exception) -> ConfigError | None:
+    """Name the field of a custom method that has caused an error of JAX, if any."""
+    found = _faults.find(endless(run), error, relaxation, lambda: _model_of(run))
+    return ConfigError(f"algorithms.{run.label}: {found}") if found else None
 
 
 def refusal(run: Run, error: Exception) -> ConfigError:
@@ -329,4 +355,6 @@ def refusal(run: Run, error: Exception) -> ConfigError:
     advice = "".join(
         _unannotated.advice(known[k], given[k]) for k in given if k in known
     )
+    if isinstance(error, NameError) and "unbound axis name" in str(error):
+        advice = " Here only the argument axis_name is an axis, and only in the step."
     return ConfigError(f"{names.refusal(f'algorithms.{run.label}', error)}{advice}")

@@ -159,6 +159,6 @@ def _check_optimizer(run: Run) -> None:
         with warnings.catch_warnings(record=True, action="always") as doubts:
             declared.check(options, dataclasses.asdict(run.optimizer))
     except ValueError as error:
-        raise ConfigError(located(error)) from None
+        raise ConfigError(located(error)) from error
     for doubt in doubts:
         warn(located(doubt.message))

@@ -131,5 +131,8 @@ def describe_exception(error: BaseException) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     frame = last_own_frame(error) or (frames[-1] if frames else None)
     at = f" ({frame.filename}, line {frame.lineno})" if frame else ""
-    message = redaction.hide(str(error)).strip().partition("\n")[0]
+    lines = [*filter(None, map(str.strip, redaction.hide(str(error)).splitlines()))]
+    message = " ".join(lines[: 2 if lines and lines[0].endswith(":") else 1])
+    if frame and f"{frame.filename}:{frame.lineno}:" in message:
+        at = ""
     return f"{type(error).__name__}: {message}{at}"

@@ -217,7 +217,7 @@ def build(
     try:
         made = factory(*supplied, **given)
     except Exception as error:
-        raise refusal(where, error) from None
+        raise refusal(where, error) from error
     if not isinstance(made, kind):
         raise ConfigError(
             f"{where}: {quote(name)} must return a {kind.__name__}, got "

@@ -253,7 +253,7 @@ def rate(value: Rate, steps: int, where: str) -> float | optax.Schedule:
         made = _made_schedule(factory, given, supplied)
         jnp.asarray(made(jnp.zeros([], jnp.int32)), jnp.float32)
     except Exception as error:
-        raise names.refusal(where, error) from None
+        raise names.refusal(where, error) from error
     if jax.config.values["jax_enable_x64"]:  # an int32 count gives a float32 rate
         return lambda count: made(jnp.asarray(count, jnp.int64))
     return made
@@ -406,7 +406,7 @@ def build(
     try:
         made = factory(learning_rate, **arguments)
     except Exception as error:
-        raise names.refusal(where, error) from None
+        raise names.refusal(where, error) from error
     if not isinstance(made, optax.GradientTransformation):
         raise ConfigError(
             f"{where}.name: {quote(chosen.name)} must return an optax transform; got a "

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from bagua_jax._internal.system import extras
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config import Run, _keywords
 from bagua_jax.experiments.config.messages import RunError, unknown
 from bagua_jax.experiments.runs import _undefined
 from bagua_jax.experiments.runs._files import (
@@ -67,6 +67,7 @@ class Finished(NamedTuple):
         """Name of the run in tables and figures."""
         return self.summary["label"]
 
+    @_keywords.in_python
     def model(
         self,
         part: Literal["params", "state", "table"] = "params",
@@ -126,6 +127,7 @@ class Finished(NamedTuple):
         printer.text(f"<Finished {self.folder}>")
 
 
+@_keywords.in_python
 def load(folder: str | Path) -> list[Finished]:
     """Read all finished runs at or below a folder.
 
@@ -158,7 +160,7 @@ def load(folder: str | Path) -> list[Finished]:
             "`bagua-jax run CONFIG` makes runs under runs/."
         )
     for line in sameness.cautions(found):
-        warn(line)
+        warn(_keywords.spoken(line))
     return found
 
 

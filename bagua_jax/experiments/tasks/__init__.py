@@ -255,5 +255,5 @@ def try_out(task: Task, shards: Shards, test: Any) -> list[str]:
     try:
         task.stacks()
     except ValueError as error:
-        raise RunError(str(error)) from None
+        raise RunError(str(error)) from error
     return list(traced("evaluate", task.metrics, params, test, state))

@@ -16,8 +16,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.flatten_util import ravel_pytree
 
-from bagua_jax._internal import jaxprs
+from bagua_jax._internal import debugging, jaxprs
+from bagua_jax._internal.extra_args import accepting
 from bagua_jax._internal.jaxprs import kinds
 from bagua_jax._internal.jaxprs.weighting import with_weights
 from bagua_jax._internal.local_steps import (
@@ -105,7 +107,7 @@ def with_client(roles: Roles, task: Task) -> Method:
     try:
         return Method(roles, task)
     except ConfigError as error:
-        if not isinstance(error.__context__, NoNumberError):
+        if not isinstance(error.__cause__, NoNumberError):
             raise
     return _Computing(roles, task)
 
@@ -136,7 +138,7 @@ class _Computing(Method):
             for jaxpr in local, last:
                 jaxprs.propagate(jaxpr, jax.tree.leaves(marks), _join, _units)
         except ValueError as error:
-            raise self._refusal(error) from None
+            raise self._refusal(error) from error
 
 
 class Adapter(Method):
@@ -189,7 +191,8 @@ class Adapter(Method):
 
     def _check(self, local: ClosedJaxpr, last: ClosedJaxpr) -> None:
         try:
-            counting = self._try_out()
+            with debugging.unchecked(), jax.disable_jit(False):
+                counting = self._try_out(self._model_for_trial())
             rests = jax.tree.map_with_path(
                 lambda path, leaf: leaf.is_counter and path in counting, self._leaves
             )
@@ -199,13 +202,28 @@ class Adapter(Method):
             if "noise" in self._follow_counter(local, rests) and is_alone:
                 raise ValueError("its local steps would all draw the same noise.")
         except Exception as error:
-            raise self._refusal(error) from None
+            raise self._refusal(error) from error
         self.changes = jax.tree.map(lambda a, b: a and not b, self.changes, rests)
 
-    def _try_out(self) -> set[jax.tree_util.KeyPath]:
+    def _model_for_trial(self) -> Tree:
+        """Return a short vector, or the task's model if the algorithm needs that."""
+        tx = accepting(catalog.relaxation(self._run, AXIS))
+
+        def step(x):
+            return tx.update(x, tx.init(x), x, **STAND_INS)
+
+        try:
+            jax.make_jaxpr(step, axis_env=[(AXIS, 3)])(jnp.zeros(_LENGTH))
+        except Exception:
+            return jax.tree.map(lambda x: jnp.zeros(x.shape), self._example.params)
+        return jnp.zeros(_LENGTH)
+
+    def _try_out(self, model: Tree) -> set[jax.tree_util.KeyPath]:
         """Take steps of three clients; return the integers that count every step."""
         run = self._run
-        x, a, b, c = jnp.asarray(np.random.default_rng(0).normal(size=(4, _LENGTH)))
+        flat, unravel = ravel_pytree(model)
+        x, a, b, c = jnp.asarray(np.random.default_rng(0).normal(size=(4, flat.size)))
+        x = unravel(x)
 
         def is_integer(x: jax.Array) -> bool:
             return not x.ndim and jnp.issubdtype(x.dtype, jnp.integer)
@@ -221,6 +239,7 @@ class Adapter(Method):
                 if run._is_by_size:
                     facts = facts._replace(size=jnp.int32(weight), weight=weight)
                 position = (steps - 1) * is_last
+                move = unravel(move)
                 call = Call(move, state, x, facts, jnp.int32(_ROUND), position, steps)
                 new = self._apply(call, STAND_INS, is_last=is_last)
                 has_grown = jax.tree.map(
@@ -228,7 +247,7 @@ class Adapter(Method):
                     state,
                     new.state,
                 )
-                return new.params, has_grown
+                return ravel_pytree(new.params)[0], has_grown
 
             steps = 2 + jnp.arange(3) * is_last
             weights = jnp.array([1.0, 2.0, 0.0])

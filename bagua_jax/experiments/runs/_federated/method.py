@@ -132,7 +132,7 @@ class Method:
                 self._example
             )
         except Exception as error:
-            raise self._refusal(error) from None
+            raise self._refusal(error) from error
 
     def _refusal(self, error: Exception) -> ConfigError:
         name = self._run.algorithm.name

@@ -29,6 +29,7 @@ from bagua_jax._internal.old_versions import layouts
 from bagua_jax.experiments.config import (
     Run,
     _building,
+    _keywords,
     _paths,
     _server,
     catalog,
@@ -261,7 +262,7 @@ def tell_of_repeats(run: Run, source: Run, before: Before, samples: int) -> None
         )
         folders.log(run.folder, sentence)
         # No UserWarning: resizing is a right use, also where warnings are errors.
-        print(f"bagua-jax: warning: {sentence}", file=sys.stderr)
+        print(f"bagua-jax: warning: {_keywords.spoken(sentence)}", file=sys.stderr)
 
 
 def steps_before(run: Run) -> int:
@@ -323,7 +324,7 @@ def convert(
         raise RunError(
             f"{_field_name(run)}: the state of {ancestor.folder} does not fit: "
             f"{str(error).rstrip('.')}.{cure}"
-        ) from None
+        ) from error
     return like._make(placed)
 
 

@@ -56,7 +56,7 @@ class Background:
         try:
             mesh = host.mesh_for(workers)
         except ValueError as error:
-            raise ConfigError(f"background: {error}") from None
+            raise ConfigError(f"background: {error}") from error
         stacked = [True] * len(ordinary.types)
         self._layout = Layout(
             ordinary, stacked, params, untied, algorithm, workers, mesh

@@ -57,7 +57,12 @@ def try_out(
     if own.draw is None and not own.is_equal:
         gradients.require_paddable(task)
     for run in runs:
-        _federated.check(run, task, own, say)
+        try:
+            _federated.check(run, task, own, say)
+        except (TypeError, ValueError) as error:
+            if fault := _building.fault(run, error):
+                raise fault from error
+            raise
         if names.is_own(run.algorithm.name) and background.applies_to(run):
             require_no_facts(run, task, "background")
         if task.weight and takes_local_steps(run):

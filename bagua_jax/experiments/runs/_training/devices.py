@@ -16,7 +16,7 @@ import platformdirs
 from bagua_jax import Workers, processes
 from bagua_jax._internal.system import accelerators
 from bagua_jax.elastic import _compile_cache
-from bagua_jax.experiments.config import Conditions, ExperimentConfig
+from bagua_jax.experiments.config import Conditions, ExperimentConfig, _keywords
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._processes import machine, slurm, supervise
 from bagua_jax.experiments.runs._training import recovery
@@ -204,7 +204,7 @@ def _about_idle_devices(config: ExperimentConfig) -> str:
 
 
 def _say(message: str) -> None:
-    print(f"bagua-jax: {message}", file=sys.stderr, flush=True)
+    print(f"bagua-jax: {_keywords.spoken(message)}", file=sys.stderr, flush=True)
 
 
 def join_processes(

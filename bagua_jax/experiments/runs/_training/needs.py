@@ -98,7 +98,7 @@ def _trace(run: Run, task: Task) -> Needs:
     try:
         jax.make_jaxpr(step, axis_env=[(AXIS, min(run.peers, run.taking))])(shapes)
     except Exception as error:
-        raise _building.refusal(run, error) from None
+        raise _building.refusal(run, error) from error
     constant = set() if run._is_by_size else {"weight"}
     return Needs(
         gradient="batch" in calls,

@@ -18,6 +18,7 @@ import numpy as np
 import optax
 
 from bagua_jax import compressors, processes
+from bagua_jax._internal.jaxprs import digests
 from bagua_jax.asynchrony._islands.model import (
     Array,
     as_trained,
@@ -209,7 +210,7 @@ def _is_defined_by_its_name(compressor: Compressor | None) -> bool:
             return codec.decompress(payload, x)
 
         vector = jax.ShapeDtypeStruct((1 << 14,), jnp.float32)
-        return jax.jit(round_trip).lower(vector).as_text()
+        return digests.of(jax.make_jaxpr(round_trip)(vector)).exact
 
     try:
         return program(compressor_of(compressor.facts.name)) == program(compressor)

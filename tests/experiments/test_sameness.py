@@ -7,12 +7,15 @@ import random
 import shutil
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 import jax
 import numpy as np
+import optax
 import pytest
 
 from bagua_jax import experiments
+from bagua_jax._internal.jaxprs import digests as program_digests
 from bagua_jax.experiments.runs._files import folders, integrity
 from bagua_jax.experiments.runs._training.member import Member
 from bagua_jax.experiments.tasks import Data, _fingerprint
@@ -51,6 +54,7 @@ class Project:
         self.lab = lab
         self.monkeypatch = monkeypatch
         self.label = "a"
+        self.fields = {}
         self.saved = []
         self.stops = False
         self.enter(lab.root / "project")
@@ -93,7 +97,7 @@ class Project:
             "steps": 4,
             "checkpoint_every": 2,
         }
-        config = self.lab.config(**usual | fields)
+        config = self.lab.config(**usual | self.fields | fields)
         status, out, err = self.lab.main(command, config, *flags)
         assert status == 0 or "interrupted" in err, err
         return out + err
@@ -190,6 +194,90 @@ def test_any_life_of_a_project_gives_the_fresh_result_and_repeats_no_step(
             getattr(machine, event)()
 
 
+SETTINGS_AND_WEIGHTS = """
+class Config:
+    gain = 1.0
+cfg = Config()
+cfg.gain = float(os.environ["GAIN"])
+
+def task(plain=task):
+    old = plain()
+    loss = lambda w, x: cfg.gain * old.loss(w, x)
+    return old._replace(init=lambda key: jnp.load("weights.npy"), loss=loss)
+"""
+
+
+class Version(NamedTuple):
+    scale: float = 1.0
+    gain: float = 1.0
+    weight: float = 1.0
+    cell: float = 1.0
+
+
+class NotebookMachine(Machine):
+    """A project that also has what no source file shows, and perhaps a cell."""
+
+    def __init__(self, project: Project, rng: random.Random, has_cell: bool):
+        super().__init__(project, rng)
+        self.history = [Version()]
+        self.has_cell = has_cell
+        if has_cell:
+            project.fields = {"optimizer": {"name": "__main__:cell"}}
+        self.reword()
+
+    def reword(self):
+        now = self.history[-1]
+        self.project.write_code(now.scale, f"w{self.rng.randrange(999)}")
+        with open("life.py", "a") as file:
+            file.write(SETTINGS_AND_WEIGHTS)
+        np.save("weights.npy", np.float32(now.weight))
+
+        def cell(learning_rate):
+            return optax.sgd(now.cell * learning_rate)
+
+        self.project.monkeypatch.setenv("GAIN", str(now.gain))
+        self.project.monkeypatch.setattr("__main__.cell", cell, raising=False)
+
+    def _change(self, name: str):
+        if not self.has_cell:  # with the same files, a stopped run would go on
+            self.go_on()
+        value = self.rng.uniform(0.5, 2)
+        self.history.append(self.history[-1]._replace(**{name: value}))
+        self.reword()
+
+    def edit(self):
+        self._change("scale")
+
+    def setting(self):
+        self._change("gain")
+
+    def weights(self):
+        self._change("weight")
+
+    def cell(self):
+        self._change("cell")
+
+    def upgrade(self):
+        self.project.monkeypatch.setattr(jax, "__version__", "99")
+        self.project.monkeypatch.setattr(program_digests, "_type", str)
+        self.history = self.history[-1:]
+
+
+@pytest.mark.parametrize("last", ["cell", "upgrade"])
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(x, marks=pytest.mark.release) for x in range(1, 3))]
+)
+def test_so_does_a_life_with_settings_weights_cells_and_upgrades(project, seed, last):
+    rng = random.Random(seed)
+    machine = NotebookMachine(project, rng, has_cell=last == "cell")
+    machine.stop()
+    for event in rng.sample(["edit", "setting", "weights", "undo", "move", last], 6):
+        getattr(machine, event)()
+        rng.choice([machine.stop, machine.go_on])()
+    machine.undo()
+    machine.go_on()
+
+
 def test_a_cache_does_not_hide_an_edit_of_the_data(project):
     project.run()
     project.write_data(1)
@@ -260,16 +348,14 @@ def test_another_precision_is_another_run(project):
         experiments.load(".")
 
 
-def test_code_of_a_cell_trains_again_unless_it_is_reused(project, monkeypatch):
+def test_unchanged_code_of_a_cell_is_kept(project, monkeypatch):
     from bagua_jax.algorithms import REGISTRY
 
     entry = REGISTRY["gradient_allreduce"]
     monkeypatch.setattr(sys.modules["__main__"], "mine", entry, raising=False)
     both = {"algorithms": ["gradient_allreduce", "__main__:mine"]}
     project.run(**both)
-    assert "__main__:mine cannot be compared" in project.run(**both)
-    assert project.saved == [2, 4]
-    assert project.run("--reuse", **both).count("finished before") == 2
+    assert project.run(**both).count("finished before") == 2
 
 
 def test_a_run_of_format_5_stays_finished_and_gets_todays_digests(project):
@@ -345,8 +431,8 @@ def test_a_setting_that_a_module_reads_at_import_is_named_if_it_differs(project)
     run(1.0)
     Machine(project, random.Random()).move()
     assert "warning" not in run(1.0)
-    assert "trained with another value of gains.SETTINGS." in run(0.5)
-    run(0.5, seed=1, stops=True)
-    assert "value of gains.SETTINGS differed after a restart" in run(2.0, seed=1)
-    with pytest.warns(UserWarning, match="differ in gains.SETTINGS"):
+    assert "the method changed, so the run starts again" in run(0.5)
+    run(1.0, seed=1, stops=True)
+    assert "method's constants differed after a restart" in run(2.0, seed=1)
+    with pytest.warns(UserWarning, match="differ in the program of their method"):
         experiments.load("runs")

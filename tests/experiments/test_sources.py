@@ -39,8 +39,7 @@ def task(file=""):
     with open("log.txt", "a") as log:
         log.write("loaded")
     def data(seed, workers):
-        np.loadtxt(f"seed{seed}.txt")
-        return quadratic().data(seed, workers)
+        return quadratic().data(int(np.loadtxt(f"seed{seed}.txt")), workers)
     return quadratic()._replace(data=data)
 """,
     **dict.fromkeys(("at_import.txt", "seed0.txt", "seed1.txt", "named.h5"), "1\n"),

@@ -6,12 +6,13 @@ differently. Of a large array only evenly spaced blocks of rows are read.
 
 import hashlib
 import math
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from bagua_jax._internal.jaxprs import digests
 from bagua_jax.experiments.tasks._owners import owners_of
 from bagua_jax.experiments.tasks.data import Data
 
@@ -19,6 +20,7 @@ Fingerprint = tuple[str, float, float]
 """A hash of shapes and whole numbers; a weighted sum of the floats, and their norm."""
 
 _MAX_ELEMENTS = 2**22  # of all arrays together
+_MAX_EXACT_BYTES = 2**30
 _BLOCKS = 256
 _ROUNDING = 1e-6  # relative to the norm
 
@@ -42,6 +44,37 @@ def of(data: Data) -> Fingerprint:
     weights = np.random.RandomState(0).uniform(-1, 1, len(values))  # a frozen stream
     total = float(np.sum(values * weights))
     return exact.hexdigest()[:16], total, math.sqrt(np.sum(values**2))
+
+
+class Exact(NamedTuple):
+    """A digest of every bit of the data, with two exceptions.
+
+    Attributes:
+        digest: the digest.
+        is_lazy: whether some rows are loaded on demand. They are left out.
+        is_large: whether an array is above 1 GiB. It is sampled, as such a file is.
+    """
+
+    digest: str
+    is_lazy: bool
+    is_large: bool
+
+
+def exact(data: Data) -> Exact:
+    """Digest the data without any tolerance."""
+    parts: list[object] = []
+    is_lazy = False
+    is_large = False
+    for leaf in jax.tree.leaves((*data, owners_of(data))):
+        parts.append(getattr(leaf, "shape", ()))
+        if isinstance(leaf, np.ndarray) and leaf.nbytes > _MAX_EXACT_BYTES:
+            is_large = True
+            parts.append(digests.of_array(_sample(leaf, _MAX_EXACT_BYTES // 64 + 1)))
+        elif isinstance(leaf, np.ndarray | jax.Array) or np.isscalar(leaf):
+            parts.append(digests.of_array(leaf))
+        else:
+            is_lazy = True
+    return Exact(digests.of_values(parts), is_lazy, is_large)
 
 
 def are_equal(a: Fingerprint, b: Fingerprint) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import ModuleType
 
-from bagua_jax._internal.system.own_code import is_installed
+from bagua_jax._internal.system.own_code import is_installed, is_own_file
 from bagua_jax.experiments.config._code import loaded, usage
 from bagua_jax.experiments.config._code.source import Source, parse
 
@@ -41,6 +41,7 @@ class _Command:
 
 
 _commands = [_Command()]
+_scripts = weakref.WeakKeyDictionary[ModuleType, Source]()
 
 
 @contextlib.contextmanager
@@ -63,7 +64,7 @@ def digests(names: Iterable[str]) -> dict[str, str]:
         Digests by the path of a file; for code without a file, by its name.
     """
     current = _commands[-1]
-    names = [*names]
+    names = [*map(_in_its_module, names)]
     result = {name: current.unknown_digest for name in names if _has_no_file(name)}
     sources = modules(names)
     roots = [name.replace(":", ".") for name in names]
@@ -78,19 +79,9 @@ def digests(names: Iterable[str]) -> dict[str, str]:
     return dict(sorted(result.items()))
 
 
-def values(names: Iterable[str]) -> dict[str, str]:
-    """Digest the settings that the modules of some ``module:name`` have computed."""
-    from bagua_jax.experiments.config._code import computed  # it imports JAX
-
-    names = [*names]
-    sources = modules(names)
-    roots = [name.replace(":", ".") for name in names]
-    return computed.digests(sources, usage.used_names(sources, roots))
-
-
 def modules(names: Iterable[str]) -> dict[str, Source]:
     """Return the modules of some ``module:name``, and the user's that they import."""
-    roots = (name.partition(":")[0] for name in names)
+    roots = (_in_its_module(name).partition(":")[0] for name in names)
     return {name: source for root in roots for name, source in sources_of(root).items()}
 
 
@@ -111,6 +102,9 @@ def sources_of(root: str) -> dict[str, Source]:
     sources = {}
     pending = [root]
     seen = {"", "__main__"}
+    if root == "__main__" and (script := _script()):
+        sources[root] = script
+        pending += script.all_imports()
     while pending:
         name = pending.pop()
         if name in seen or name.partition(".")[0] in _LIBRARIES:
@@ -125,11 +119,31 @@ def sources_of(root: str) -> dict[str, Source]:
     return sources
 
 
+def _script() -> Source | None:
+    """Return the running script as it was first read; ``None`` in a notebook."""
+    main = sys.modules.get("__main__")
+    path = getattr(main, "__file__", None) or ""
+    loader = getattr(main, "__loader__", None)
+    is_run = isinstance(loader, importlib.machinery.SourceFileLoader)
+    if main is None or not is_run or hasattr(sys, "ps1"):
+        return None
+    if main not in _scripts and is_own_file(path):
+        file = parse(path, Path(path).read_bytes(), main.__package__ or "")
+        _scripts[main] = file.as_script
+    return _scripts.get(main)
+
+
+def _in_its_module(name: str) -> str:
+    """Count an object without a name as code of the running script, if there is one."""
+    module, _, attribute = name.partition(":")
+    return f"__main__:{attribute}" if module == "__objects__" and _script() else name
+
+
 def _has_no_file(name: str) -> bool:
-    """Return whether no file describes an object; a script's depend on its progress."""
+    """Return whether no file describes an object."""
     module = name.partition(":")[0]
     if module in ("__main__", "__objects__"):
-        return True
+        return _script() is None
     return module in sys.modules and not getattr(sys.modules[module], "__file__", None)
 
 

@@ -16,12 +16,11 @@ import struct
 import sys
 import weakref
 from collections.abc import Iterator
-from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import CodeType, FunctionType, ModuleType
 
 from bagua_jax.experiments.config._code.source import DEFINITIONS, Source, name_of
 
 _CACHES = ("{}", "[]", "set()")  # what begins empty is there to be filled
-_MAX_ITEMS = 64
 
 
 @dataclasses.dataclass(frozen=True)
@@ -30,7 +29,6 @@ class _Seen:
 
     source: Source
     spec: object
-    values: dict[str, object]
 
 
 _seen: "weakref.WeakKeyDictionary[ModuleType, _Seen]" = weakref.WeakKeyDictionary()
@@ -39,18 +37,16 @@ _edited: "weakref.WeakSet[ModuleType]" = weakref.WeakSet()
 
 def remember(module: ModuleType, source: Source) -> None:
     """Note that a module, as it is now, comes from a source."""
-    _seen[module] = _Seen(source, module.__spec__, _values(module, source))
+    _seen[module] = _Seen(source, module.__spec__)
 
 
 def source_of(module: ModuleType, file: Source) -> Source | None:
     """Return the version of its file that a module has; ``None`` if that is unknown."""
     seen = _seen.get(module)
-    if seen is None or seen.spec is not module.__spec__:
-        if _was_compiled_from_another_file(module, file.path):
-            return None
-    elif seen.values == _values(module, seen.source):
-        return seen.source
-    elif seen.source.content == file.content:
+    if seen and seen.spec is module.__spec__:
+        # %autoreload may have patched its functions, but has not run it again.
+        return seen.source if _agrees(module, seen.source) else None
+    if _was_compiled_from_another_file(module, file.path):
         return None
     if seen and seen.source.content != file.content:
         _edited.add(module)
@@ -113,31 +109,8 @@ def _bound_in(statement: ast.stmt) -> Iterator[str]:
                 yield name
 
 
-def _values(module: ModuleType, source: Source) -> dict[str, object]:
-    """Describe the values of a module, so that an assignment shows."""
-    values: dict[str, object] = {}
-    for name, node, value in _definitions(module, source.tree) if source.tree else ():
-        if isinstance(value, FunctionType):
-            values[name] = value.__code__, _snapshot(_defaults(value))
-        elif _literal(getattr(node, "value", None)) not in _CACHES:
-            values[name] = _snapshot(value)
-    return values
-
-
 def _defaults(function: FunctionType) -> list[object]:
     return [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-
-
-def _snapshot(value: object, depth: int = 3) -> object:
-    """Describe small settings by their content, and all else by its address."""
-    if isinstance(value, int | float | str):
-        return value
-    if dataclasses.is_dataclass(type(value)) or isinstance(value, SimpleNamespace):
-        value = getattr(value, "__dict__", value)
-    if isinstance(value, tuple | list | dict) and depth and len(value) <= _MAX_ITEMS:
-        items = value.items() if isinstance(value, dict) else enumerate(value)
-        return [(key, _snapshot(item, depth - 1)) for key, item in items]
-    return id(value)
 
 
 def _literal(node: ast.expr | None) -> str | None:

@@ -5,6 +5,7 @@ Comments, layout, docstrings and the version of Python do not change a digest.
 
 import ast
 import contextlib
+import copy
 import dataclasses
 import functools
 import hashlib
@@ -89,7 +90,24 @@ class Source:
     def has_digest(self, digest: str) -> bool:
         """Return whether this version has the code that a stored digest describes."""
         _, colon, names = digest.partition(":")
-        return digest == (self.digest(names.split(",")) if colon else self._old_digest)
+        if not colon:
+            return digest == self._old_digest
+        is_of_script = not names and digest == self.as_script.digest(())
+        return is_of_script or digest == self.digest(names.split(","))
+
+    @functools.cached_property
+    def as_script(self) -> "Source":
+        """The file as a running script, of which every statement counts."""
+        script = copy.copy(self)
+        if self.tree is not None:
+            whole = Statement(
+                _written_out(self.tree),
+                reads={*_dotted_names(self.tree)},
+                imports=self.all_imports(),
+                is_reflective=any(x.is_reflective for x in self.statements),
+            )
+            script.statements = [whole]
+        return script
 
     @functools.cached_property
     def _old_digest(self) -> str:

@@ -13,8 +13,10 @@ from bagua_jax.experiments.runs._federated.checks import (
     require_same_rounds,
 )
 from bagua_jax.experiments.runs._federated.population import Population
+from bagua_jax.experiments.runs._federated.roles import find as roles_of
 from bagua_jax.experiments.runs._federated.roles import paths_of
 from bagua_jax.experiments.runs._federated.server import server_of
+from bagua_jax.experiments.runs._federated.tracing import one_round, treatment
 
 __all__ = [
     "Population",
@@ -22,7 +24,10 @@ __all__ = [
     "costs",
     "describe",
     "doubts",
+    "one_round",
     "paths_of",
     "require_same_rounds",
+    "roles_of",
     "server_of",
+    "treatment",
 ]

@@ -1,12 +1,6 @@
-"""Judge whether a stored run is still the one that its config describes.
+"""Keep, continue or repeat a stored run by its verdict, and say why.
 
-All commands ask here. There are two rules: no result of other code or data is reused or
-mixed in silence, and no progress is dropped unless something that matters has changed.
-
-Other code, files or precision, and an ancestor that was trained again, start a run
-again. Other arrays or computed settings from the same code and files get a lasting
-warning instead: a task that shuffles without a seed, or reads the clock, would
-otherwise never finish a job that is requeued.
+All commands ask here. :mod:`.verdicts` has the rules.
 """
 
 import contextlib
@@ -14,90 +8,57 @@ import dataclasses
 import time
 from collections.abc import Callable, Iterator, Sequence
 
-import jax
-
 from bagua_jax import processes
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs import trackers
 from bagua_jax.experiments.runs._files import folders, origin, twins
 from bagua_jax.experiments.runs._files.folders import SUMMARY
 from bagua_jax.experiments.runs._files.origin import Origin
-from bagua_jax.experiments.runs._training import ancestry, devices, float64, sources
-from bagua_jax.experiments.runs._training.sources import Result
+from bagua_jax.experiments.runs._files.traces import Trace
+from bagua_jax.experiments.runs._processes import slurm
+from bagua_jax.experiments.runs._training import ancestry, devices, sources, verdicts
+from bagua_jax.experiments.runs._training.sources import Load, Result
+from bagua_jax.experiments.runs._training.verdicts import Present, Verdict, judge
 from bagua_jax.experiments.tasks import Data, Task, _fingerprint
 
-Load = Callable[[str], Task]
-"""Returns a task by its name. It is called only if needed, to spare a login node."""
-
-_PRECISION = ("jax_enable_x64", "jax_default_matmul_precision")
 _LEAK = "so the model may have been trained on test samples"
 _SEED = "Give every shuffle and split of the task a seed, and use --overwrite."
+_REPEAT = "--overwrite repeats the run."
+_DRAW = f"{_REPEAT} If you have changed nothing, give every random draw a seed."
 
 
 # --- before a run is opened ---
 
 
 def changes(run: Run, load: Load) -> str:
-    """Say what has changed since a stored run began, such as ``a.py changed``.
-
-    Args:
-        run: the run, with its folder and key on disk.
-        load: returns its task.
-
-    Returns:
-        An empty string if it is the same, or has no folder.
-    """
-    begun = origin.read(run.folder)
-    if begun and begun.mixed:
-        return begun.mixed
-    return _changes_of_inputs(run, load, begun) or ancestry.changes(run)
+    """Say why a stored run is outdated, as in ``a.py changed``; empty if it is not."""
+    verdict = judge(run, Present(run, load))
+    return str(verdict) if verdict.is_outdated else ""
 
 
-def _changes_of_inputs(run: Run, load: Load, begun: Origin | None) -> str:
-    with float64.if_asked(run):
-        if then := sources.stored(run):
-            task = load(run.task)  # its module may set the precision
-            now = sources.current(run, task)
-            then = then if begun else sources.upgraded(then, run)
-            if begun and sources.differences(then, now):
-                pair = sources.without_caches(then, begun, run, task)
-                if pair != (then, now) and _has_same_data(run, task):
-                    then, now = pair
-            if change := sources.describe(then, now):
-                return change
-        precision = _precision()
-    for name, value in begun.precision.items() if begun else ():
-        if precision.get(name) != value:
-            return f"{name} changed from {value} to {precision.get(name)}"
-    return ""
-
-
-def _precision() -> dict[str, str]:
-    return {name: str(getattr(jax.config, name)) for name in _PRECISION}
-
-
-def _has_same_data(run: Run, task: Task) -> bool:
-    """Return whether a task still makes a stored run's data, as far as is known."""
-    begun = origin.read(run.folder)
-    if begun is None:
-        return True
-    with float64.if_asked(run):
-        data = tasks.data_of(task, run.seed, run.workers)
-    return _fingerprint.are_equal(begun.data, _fingerprint.of(data))
-
-
-def _twin(run: Run, load: Load) -> Run | None:
+def _twin(now: Present, verdict: Verdict, *, reuse: bool) -> Run | None:
     """Find the same run under another label, or from before an edit that was undone."""
-    for twin in twins.of(run):
-        if twins.has_progress(twin.folder) and not changes(twin, load):
-            is_same = _has_same_data(twin, load(run.task))
-            begun = origin.read(twin.folder)
-            differs = begun and _other_values(begun, sources.values(run))
-            return twin if is_same and not differs else None
+    if now.run.folder.exists() and (reuse or verdict.is_same):
+        return None
+    for twin in twins.of(now.run):
+        if twins.has_progress(twin.folder) and (found := judge(twin, now)).is_same:
+            if not found.obstacle or _fits_better(twin, now, verdict):
+                return twin if now.has_data_of(origin.read(twin.folder)) else None
     return None
+
+
+def _fits_better(twin: Run, now: Present, verdict: Verdict) -> bool:
+    """Return whether a twin that passes without proof has what the stored run lacks."""
+    if verdict.files or verdict.unknown or verdict.event:
+        return True
+    trace = now.trace
+    if not (verdict.parts and isinstance(trace, Trace)):
+        return False
+    is_equal = any(not x.differences(trace) for x in sources.traces(twin))
+    is_of_another_call = all(x.turn != trace.turn for x in sources.traces(now.run))
+    return is_equal or bool(is_of_another_call and sources.script_of(twin))
 
 
 def state(run: Run, load: Load, *, overwrite: bool, reuse: bool) -> str:
@@ -105,17 +66,17 @@ def state(run: Run, load: Load, *, overwrite: bool, reuse: bool) -> str:
     if overwrite:
         return "to run"
     try:
-        change = changes(run, load)
-        is_wanted = not reuse if change else not run.folder.exists()
-        twin = _twin(run, load) if is_wanted else None
+        now = Present(run, load)
+        verdict = judge(run, now)
+        twin = _twin(now, verdict, reuse=reuse)
     except (ConfigError, RunError) as error:
         return f"cannot be compared here: {error}"
     word = "finished" if ((twin or run).folder / SUMMARY).exists() else "to run"
     if twin:
         return f"{word}, from {twin.folder}"
-    if change:
-        return f"{word}, although {change}" if reuse else f"to run again: {change}"
-    return word
+    if verdict.is_outdated and not reuse:
+        return f"to run again: {verdict}{_details(verdict)}"
+    return word if verdict.is_same else f"{word}, although {verdict}"
 
 
 def must_start_again(
@@ -125,6 +86,7 @@ def must_start_again(
     *,
     reuse: bool = False,
     takes_twin: bool = True,
+    data: Data | None = None,
 ) -> bool:
     """Decide about the folder of a run, and say why.
 
@@ -135,28 +97,39 @@ def must_start_again(
         reuse: whether to keep the run in any case.
         takes_twin: whether a new or outdated run gets the progress of an equal one.
             The caller must then not hold the lock of its folder.
+        data: the task's data, if they are loaded already.
     """
     if takes_twin:
         twins.respell(run)
-    change = changes(run, load)
-    if change and reuse:
-        say(f"{change} after the run began; the run is kept")
-        return False
-    is_wanted = takes_twin and (change or not run.folder.exists())
-    if is_wanted and (twin := _twin(run, load)):
+    now = Present(run, load, data)
+    verdict = judge(run, now)
+    if takes_twin and (twin := _twin(now, verdict, reuse=reuse)):
         with contextlib.suppress(RunError):  # it is in use or damaged, so train anew
             twins.copy(twin, run)
             if run.track:
                 (run.folder / trackers._UNSENT_FILE).touch()
-            if change:
-                say(f"{change}; this version's run returns from {twin.folder.parent}")
-            else:
+            if verdict.is_same:
                 say(f"it is the same run as {twin.label}, whose progress it takes")
+            else:
+                say(f"{verdict}; this version's run returns from {twin.folder.parent}")
             return False
-    if change:
-        cure = " (--reuse keeps it)" if change.endswith(sources.UNCERTAIN) else ""
-        say(f"{change}, so the run starts again{cure}")
-    return bool(change)
+    if verdict.is_outdated and reuse:
+        details = _details(verdict) if verdict.parts else ""
+        say(f"{verdict} after the run began; the run is kept{details}")
+    elif verdict.is_outdated:
+        say(f"{verdict}, so the run starts again{_details(verdict)}")
+    elif verdict.is_same and verdict.obstacle:
+        say(f"only its files and data were compared, because {verdict.obstacle}")
+    return verdict.is_outdated and not reuse
+
+
+def _details(verdict: Verdict) -> str:
+    details = [verdict.obstacle] if verdict.obstacle else []
+    if verdict.files and verdict.parts:
+        details = [f"{verdict.named_parts} changed"]
+    if not verdict.is_certain:
+        details.append("--reuse keeps it")
+    return f" ({'; '.join(details)})" if details else ""
 
 
 # --- when a run is open ---
@@ -176,56 +149,86 @@ def record(run: Run, task: Task, data: Data, *, goes_on: bool = False) -> None:
     Warns:
         UserWarning: of other data or code. The warning stays with the run.
     """
-    fingerprint = _fingerprint.of(data)
+    now = Present(run, lambda name: task, data)
+    fingerprint = now.fingerprint
     first = processes.from_first(lambda: fingerprint)
     is_split = devices.largest(not _fingerprint.are_equal(first, fingerprint))
     if not processes.is_first():
         return
     files = sources.files_of(run, task)
     loading = files.since, time.time()
-    caches = sources.caches(files)
-    now = Origin(_precision(), fingerprint, caches, loading, values=sources.values(run))
+    begun = Origin(now.precision, fingerprint, sources.caches(files), loading)
     if goes_on or twins.has_progress(run.folder):
-        now, sentences = _continued(run, task, now)
+        begun, sentences = _continued(now, begun)
     else:
-        sources.write(run, sources.current(run, task))
-        sentences = [*_doubts_of_the_ancestor(run, task, now)]
+        _store(now)
+        sentences = [*_doubts_of_the_ancestor(run, task, begun)]
     if is_split:
         sentences.append(f"the task's data differ between processes, {_LEAK}. {_SEED}")
-    lasting = tuple(dict.fromkeys([*now.warnings, *sentences]))
-    origin.write(run.folder, dataclasses.replace(now, warnings=lasting))
-    for sentence in sentences:
-        folders.log(run.folder, sentence)
-        warn(f"{run.label}: {sentence}")
+    _warn_for_good(run, begun, sentences)
+    now.take_turn()
     _warn_of_unloaded_edits(run)
 
 
-def _continued(run: Run, task: Task, now: Origin) -> tuple[Origin, list[str]]:
+def _store(now: Present) -> None:
+    sources.write(
+        now.run, now.files, [now.trace] if isinstance(now.trace, Trace) else []
+    )
+
+
+def _warn_for_good(run: Run, begun: Origin, sentences: Sequence[str]) -> None:
+    """Store the origin of a run with further warnings, and show them."""
+    lasting = tuple(dict.fromkeys([*begun.warnings, *sentences]))
+    origin.write(run.folder, dataclasses.replace(begun, warnings=lasting))
+    for sentence in sentences:
+        folders.log(run.folder, sentence)
+        warn(f"{run.label}: {sentence}")
+
+
+def _continued(now: Present, fresh: Origin) -> tuple[Origin, list[str]]:
     """Return the origin of a run that continues, and warnings of what differs."""
+    run = now.run
     begun = origin.read(run.folder)
-    change = _changes_of_inputs(run, lambda name: task, begun)
+    verdict = verdicts.of_inputs(run, now)
     if (then := sources.stored(run)) is None:
-        sources.write(run, sources.current(run, task))
+        _store(now)
     elif begun is None:
         sources.write(run, sources.upgraded(then, run))
-    begun = begun or now
-    if change:  # the user has asked for it, and was told so
-        verb = "may have" if change.endswith(sources.UNCERTAIN) else "has"
-        sentence = f"the run {verb} seen two versions: {change} before it continued."
+    sentences = _confirm(now, verdict)
+    begun = begun or fresh
+    if verdict.is_outdated:  # the user has asked for it, and was told so
+        verb = "has" if verdict.is_certain else "may have"
+        sentence = f"the run {verb} seen two versions: {verdict} before it continued."
         lasting = *begun.warnings, sentence
-        begun = dataclasses.replace(begun, mixed=change, warnings=lasting)
-    if _fingerprint.are_equal(begun.data, now.data):
-        names = "" if change else _other_values(begun, now.values)
-        return begun, [
-            f"the value of {names} differed after a restart."
-        ] if names else []
-    cure = "--overwrite repeats the run." if change else _SEED
-    return begun, [f"the task's data differed after a restart, {_LEAK}. {cure}"]
+        begun = dataclasses.replace(begun, mixed=str(verdict), warnings=lasting)
+    else:
+        for part in {*verdict.parts} - {"data"}:
+            sentences.append(
+                f"the {part}'s constants differed after a restart. {_DRAW}"
+            )
+    if not now.has_data_of(begun):
+        cure = _REPEAT if verdict.is_outdated else _SEED
+        sentences.append(f"the task's data differed after a restart, {_LEAK}. {cure}")
+    return begun, sentences
 
 
-def _other_values(begun: Origin, values: dict[str, str]) -> str:
-    """Name the computed settings that differ from those of a run."""
-    return ", ".join(k for k, x in begun.values.items() if values.get(k, x) != x)
+def _confirm(now: Present, verdict: Verdict) -> list[str]:
+    """Record today's files and program for a run that passes; return any warning.
+
+    The files can then decide after an upgrade, and the program again after that.
+    """
+    run = now.run
+    then = sources.stored(run)
+    begun = origin.read(run.folder)
+    if verdict.is_outdated or verdict.parts or not (then and now.has_data_of(begun)):
+        return []
+    if isinstance(trace := now.trace, Trace):
+        old, new = verdicts.files_to_compare(then, begun, now)
+        others = [x for x in sources.traces(run) if not x.is_comparable(trace)]
+        sources.write(run, sources.renewed(then, old, new), [trace, *others])
+    if verdict.unknown:
+        return [f"the run is kept although {verdict}: {verdict.obstacle}. {_REPEAT}"]
+    return []
 
 
 def _doubts_of_the_ancestor(run: Run, task: Task, now: Origin) -> Iterator[str]:
@@ -243,7 +246,8 @@ def _doubts_of_the_ancestor(run: Run, task: Task, now: Origin) -> Iterator[str]:
     if begun is None:
         is_same = all(map(sources.is_code, edited))
     elif source.workers != run.workers and source.seed == run.seed:
-        is_same = _has_same_data(source, task)  # data may depend on the workers
+        # The data may depend on the workers.
+        is_same = Present(source, lambda name: task).has_data_of(begun)
     else:
         is_same = _fingerprint.are_equal(begun.data, now.data)
     # Another task on other files is a fine-tuning, whose data are meant to differ.
@@ -259,28 +263,41 @@ def _doubts_of_the_ancestor(run: Run, task: Task, now: Origin) -> Iterator[str]:
 
 
 def check_finished(run: Run, task: Task, data: Data) -> None:
-    """Warn if the task no longer makes the data of a finished run, for no known cause.
+    """Warn if a finished run is kept although its program or its data differ.
 
-    A run of an earlier version gets today's digests, which tolerate more edits.
+    Otherwise it gets today's digests, also if an earlier version has trained it.
     """
     if not processes.is_first():
         return
+    now = Present(run, lambda name: task, data)
     begun = origin.read(run.folder)
     if begun is None:
         sources.upgrade(run)
-    elif not _fingerprint.are_equal(begun.data, _fingerprint.of(data)):
-        if not changes(run, lambda name: task):
-            warn(
-                f"{run.label}: the task now makes other data than this result is of. "
-                "--overwrite repeats the run. If you have not changed the data, give "
-                "every shuffle and split a seed."
-            )
-    elif names := _other_values(begun, sources.values(run)):
-        warn(
-            f"{run.label}: this result was trained with another value of {names}. "
-            "--overwrite repeats the run."
-        )
+    verdict = verdicts.of_inputs(run, now)
+    lasting = _confirm(now, verdict)
+    if not (verdict.parts or now.has_data_of(begun)):
+        verdict = dataclasses.replace(verdict, parts=("data",))
+    sentences = [*_doubts_of_a_result(verdict)]
+    if begun and (lasting or (sentences and slurm.job() and not verdict.is_outdated)):
+        _warn_for_good(run, begun, lasting + sentences)
+    else:
+        for sentence in lasting + sentences:
+            warn(f"{run.label}: {sentence}")
+    now.take_turn()
     _warn_of_unloaded_edits(run)
+
+
+def _doubts_of_a_result(verdict: Verdict) -> Iterator[str]:
+    if verdict.is_outdated:
+        # A changed file is named below the table already.
+        if verdict.parts and not verdict.files:
+            yield f"{verdict}, and this result is from before that. {_REPEAT}"
+        return
+    for part in verdict.parts:
+        if part == "data":
+            yield f"the task now makes other data than this result is of. {_DRAW}"
+        else:
+            yield f"the {part} now has other constants than this result is of. {_DRAW}"
 
 
 def _warn_of_unloaded_edits(run: Run) -> None:
@@ -309,8 +326,9 @@ def cautions(runs: Sequence[Result]) -> list[str]:
 
 
 def _unlike(origins: Sequence[tuple[Result, Origin]]) -> Iterator[str]:
-    """Name runs whose configs promise the same precision or data, but had others."""
+    """Name runs whose configs promise one precision, data or program, but had two."""
     firsts: dict[tuple[object, ...], tuple[str, Origin]] = {}
+    programs: dict[tuple[object, ...], tuple[str, Trace]] = {}
     for finished, begun in origins:
         run = finished.run
         label, first = firsts.setdefault((run.task, run.compute), (run.label, begun))
@@ -320,10 +338,11 @@ def _unlike(origins: Sequence[tuple[Result, Origin]]) -> Iterator[str]:
             label, first = firsts.setdefault(key, (run.label, begun))
             if not _fingerprint.are_equal(first.data, begun.data):
                 names = ["their data, although task and seed are equal"]
-        if not names:
-            key = run.task, run.algorithm.name, "values"
-            label, first = firsts.setdefault(key, (run.label, begun))
-            names = [*filter(None, [_other_values(first, begun.values)])]
+        for trace in [] if names else sources.traces(run)[:1]:
+            key = trace.setting, trace.inputs
+            label, other = programs.setdefault(key, (run.label, trace))
+            parts = trace.differences(other) if trace.is_comparable(other) else ()
+            names = [f"the program of their {x}" for x in parts if x != "data"]
         if names:
             who = " and ".join(sorted({label, run.label}))
             yield f"runs of {who} differ in {' and '.join(names)}."

@@ -1,15 +1,17 @@
-"""The digests of the user's code and files, which :mod:`.sameness` compares.
+"""The digests of the user's code and files, which :mod:`.verdicts` compares.
 
 A run is identified by its config. Its ``sources.json`` has the digests of the modules
 that the config names, and of the files that the task reads. Only the digests are
-compared, so a project may be moved. Runs without this file count as unchanged.
+compared, so a project may be moved. Runs without this file count as unchanged. Since
+version 0.11 it also has the digests of the traced program, which earlier ones ignore.
 """
 
 import contextlib
+import dataclasses
 import hashlib
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -22,7 +24,11 @@ from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.config.strict_yaml import read_call_text
 from bagua_jax.experiments.runs._files import integrity
 from bagua_jax.experiments.runs._files.origin import Origin
+from bagua_jax.experiments.runs._files.traces import Trace
 from bagua_jax.experiments.tasks import Task, _files_read
+
+Load = Callable[[str], Task]
+"""Returns a task by its name. It is called only if needed, to spare a login node."""
 
 UNCERTAIN = "cannot be compared and may have changed"
 """Ends the sentence about code without a file, or that is not what its file says."""
@@ -63,8 +69,8 @@ def _with_named(run: Run, read: Digests) -> Digests:
 
 def _by_folder(data: Digests) -> Iterator[tuple[str, str]]:
     for top, paths in by_common_folder(data).items():
-        listed = sorted((relative(path, top), data[path]) for path in paths)
-        digest = hashlib.sha256(repr(listed).encode()).hexdigest()[:16]
+        files = sorted((relative(path, top), data[path]) for path in paths)
+        digest = hashlib.sha256(repr(files).encode()).hexdigest()[:16]
         yield top, data.get(top, digest)  # a file may be alone on its drive
 
 
@@ -95,12 +101,25 @@ def named(settings: Any) -> tuple[Digests, Digests]:
 
 def modules(settings: Any) -> dict[str, str]:
     """Return the paths of all the user's modules that settings may import, by name."""
-    return {k: x.path for k, x in _code.modules(_own_names(settings)).items()}
+    found = _code.modules(_own_names(settings))
+    return {name: x.path for name, x in found.items() if name != "__main__"}
 
 
-def values(run: Run) -> Digests:
-    """Digest the settings that a run's modules computed when they were imported."""
-    return _code.values(_own_names(run.identity))
+def has_own_code(settings: Any) -> bool:
+    """Return whether settings name any code of the user."""
+    return bool(_code.digests(_own_names(settings)))
+
+
+def script_of(run: Run) -> frozenset[str]:
+    """Return the path of the running script if the run has code of it, or nothing."""
+    script = _code.modules(_own_names(run.identity)).get("__main__")
+    return frozenset([relative(script.path)] if script else [])
+
+
+def is_live(run: Run) -> bool:
+    """Return whether a script or a cell has had the chance to change a run's code."""
+    found = _code.modules(_own_names(run.identity))
+    return any(map(_code.was_loaded_earlier, found))
 
 
 def _own_names(settings: Any) -> list[str]:
@@ -126,17 +145,36 @@ def _texts(value: Any) -> Iterator[str]:
 
 def stored(run: Run) -> Digests | None:
     """Read the digests in a run's folder; ``None`` if it has none, or damaged ones."""
+    return _document(run).get("digests")
+
+
+def traces(run: Run) -> list[Trace]:
+    """Read a run's program under each set of libraries and devices, newest first."""
+    return [Trace(**fields) for fields in _document(run).get("traces", ())]
+
+
+def _document(run: Run) -> dict[str, Any]:
     try:
         found = integrity.read_document(run.folder / _FILE, run.key)
     except RunError:
-        return None
-    return found.value["digests"] if found else None
+        return {}
+    return found.value if found else {}
 
 
-def write(run: Run, digests: Digests) -> None:
-    """Store the digests of a run, if it has any."""
-    if digests and digests != stored(run):
-        integrity.write_document(run.folder / _FILE, {"digests": digests}, run.key)
+def write(run: Run, digests: Digests, programs: list[Trace] | None = None) -> None:
+    """Store the digests of a run, if it has any; by default its programs stay."""
+    before = stored(run), traces(run)
+    programs = before[1] if programs is None else programs
+    if digests and (digests, programs) != before:
+        value = {"digests": digests, "traces": [*map(dataclasses.asdict, programs)]}
+        integrity.write_document(run.folder / _FILE, value, run.key)
+
+
+def renewed(then: Digests, old: Digests, new: Digests) -> Digests:
+    """Replace the part ``old`` of a record; a known file never becomes unknown."""
+    rest = {k: x for k, x in then.items() if k not in old}
+    files = {k: x for k, x in known(then).items() if _is_unknown(new.get(k, ""))}
+    return rest | new | files
 
 
 def upgraded(then: Digests, run: Run) -> Digests:
@@ -159,9 +197,10 @@ def upgraded(then: Digests, run: Run) -> Digests:
 def upgrade(run: Run) -> None:
     """Store today's digests for a finished run of file format 5 or earlier."""
     code = _code.digests(_own_names(run.identity))
-    if unknown := [name for name, digest in code.items() if _is_unknown(digest)]:
+    unrecorded = script_of(run).difference(stored(run) or ())
+    if unknown := (code.keys() - known(code).keys()) | unrecorded:
         warn(
-            f"{run.label}: {_listed(unknown)} {UNCERTAIN} since an earlier version "
+            f"{run.label}: {listed(unknown)} {UNCERTAIN} since an earlier version "
             "trained this run. --overwrite repeats it."
         )
     elif then := stored(run):
@@ -173,16 +212,21 @@ def upgrade(run: Run) -> None:
 
 def differences(then: Digests, now: Digests) -> str:
     """Name the files that differ between two records; a file may have been moved."""
-    return _listed(_different(then, now))
+    return listed(_different(then, now))
 
 
-def describe(then: Digests, now: Digests) -> str:
-    """Say how two records differ, as in ``a.py changed``; empty if they do not."""
-    names = _different(then, now)
+def changed(then: Digests, now: Digests) -> tuple[frozenset[str], frozenset[str]]:
+    """Return the files that differ between two records, and the unknown code."""
+    names = frozenset(_different(then, now))
     unknown = {k for k, x in (*then.items(), *now.items()) if _is_unknown(x)}
-    if names - unknown:
-        return f"{_listed(names - unknown)} changed"
-    return f"{_listed(names)} {UNCERTAIN}" if names else ""
+    if _own_names([*then.keys() ^ now.keys()]):  # a script on one side, and no file
+        names -= {k for k in then.keys() ^ now.keys() if k.endswith(".py")}
+    return names - unknown, names & unknown
+
+
+def known(digests: Digests) -> Digests:
+    """Leave out the code that no file describes."""
+    return {name: x for name, x in digests.items() if not _is_unknown(x)}
 
 
 def _different(then: Digests, now: Digests) -> set[str]:
@@ -191,7 +235,8 @@ def _different(then: Digests, now: Digests) -> set[str]:
     return names | {k for k in then.keys() & now.keys() if then[k] != now[k]}
 
 
-def _listed(names: Iterable[str]) -> str:
+def listed(names: Iterable[str]) -> str:
+    """Name the first few files."""
     names = sorted(names)
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     return ", ".join(names[:3]) + more
@@ -249,8 +294,8 @@ def _has_digest(path: str, digest: str) -> bool:
 
 def edited(digests: Digests) -> list[str]:
     """List the files of a record that are found from this folder, and have changed."""
-    known = {k: x for k, x in digests.items() if not _is_unknown(x)}
-    return [k for k, x in known.items() if os.path.isfile(k) and not _has_digest(k, x)]
+    files = known(digests)
+    return [k for k, x in files.items() if os.path.isfile(k) and not _has_digest(k, x)]
 
 
 def not_reloaded(run: Run) -> list[str]:
@@ -272,17 +317,30 @@ def other_versions(runs: Sequence[Result]) -> list[str]:
     lines = []
     for name, versions in labels.items():
         old = [who for digest, who in versions.items() if edited({name: digest})]
-        listed = ", ".join(sorted(set().union(*(old or versions.values()))))
+        whose = ", ".join(sorted(set().union(*(old or versions.values()))))
         # Runs that use other definitions of one file have other digests.
         uses = {digest.partition(":")[1:] for digest in versions}
         if old:
             lines.append(
-                f"{name} changed after runs of {listed} began, so their results may be "
+                f"{name} changed after runs of {whose} began, so their results may be "
                 "outdated. The command that trained them repeats them."
             )
         elif len(versions) > 1 and any(map(_is_unknown, versions)):
-            lines.append(f"{name} {UNCERTAIN} between the runs of {listed}.")
+            if not _share_a_program(name, [result.run for result in runs]):
+                lines.append(f"{name} {UNCERTAIN} between the runs of {whose}.")
         elif len(versions) > len(uses) and not os.path.isfile(name):
             count = len(versions) - len(uses) + 1
-            lines.append(f"the runs of {listed} used {count} versions of {name}.")
+            lines.append(f"the runs of {whose} used {count} versions of {name}.")
     return lines
+
+
+def _share_a_program(name: str, runs: Sequence[Run]) -> bool:
+    """Return whether all commands have traced one program from some unknown code."""
+    programs: dict[str, set[str]] = {}
+    for run in runs:
+        if command := (stored(run) or {}).get(name):
+            is_task = name in _own_names(run.task)
+            whole = (x for x in traces(run) if not x.opaque)
+            found = {x.task if is_task else x.method for x in whole}
+            programs.setdefault(command, set()).update(found)
+    return bool(set.intersection(*programs.values()))

@@ -85,7 +85,9 @@ def execute(
     goes_on = bool(copies and copies.has_opened(folder))
     try:
         with float64.if_asked(run), contextlib.ExitStack() as stack:
-            finished = _open(folder, task, stack, overwrite=overwrite, reuse=reuse)
+            finished = _open(
+                folder, task, data, stack, overwrite=overwrite, reuse=reuse
+            )
             if finished is not None:
                 console.print(
                     f"{run.label}: finished before, in {folder.path} (--overwrite "
@@ -129,6 +131,7 @@ def execute(
 def _open(
     folder: RunFolder,
     task: Task,
+    data: Data,
     stack: contextlib.ExitStack,
     *,
     overwrite: bool,
@@ -142,7 +145,7 @@ def _open(
         keep = reuse or bool(copies and copies.has_opened(folder))
         keep = keep or slurm.has_opened(folder.path)
         return sameness.must_start_again(
-            find(folder.run), lambda name: task, folder.say, reuse=keep
+            find(folder.run), lambda name: task, folder.say, reuse=keep, data=data
         )
 
     is_asked = overwrite and processes.from_first(
@@ -188,7 +191,7 @@ def execute_together(
         for run in runs:
             folder = RunFolder(run, progress.silent())
             data = load(run.seed, run.workers)
-            _open(folder, task, stack, overwrite=False, reuse=True)
+            _open(folder, task, data, stack, overwrite=False, reuse=True)
             members.append(Member(folder.run, data, folder))
             sameness.record(folder.run, task, data)
         train(members, task, console)

@@ -1,0 +1,57 @@
+"""The record of a run's traced program and data, which is part of ``sources.json``."""
+
+import dataclasses
+from typing import Literal
+
+Part = Literal["task", "method", "data"]
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Trace:
+    """Digests of what a run computes, and the conditions under which they hold.
+
+    Attributes:
+        task: of the initial model, the loss with its gradient, and the evaluation.
+        method: of the first state and the step, which includes the loss.
+        data: of the task's arrays, and of their partition.
+        setting: of the config, without seed and learning rate where they are inputs.
+        inputs: of the shapes of a batch and of the test data.
+        state: of the shapes in a checkpoint.
+        outline: of the kinds of operations, without their constants.
+        opaque: the parts that run on the host, and so are not in the digests.
+        versions: those of the libraries that took part, by name.
+        devices: the hardware, by which computed constants may be rounded differently.
+        is_sampled: whether ``data`` leaves out some elements.
+        turn: how many other programs its process had had for this run, from the same
+            files. A script may loop over tasks.
+    """
+
+    task: str
+    method: str
+    data: str
+    setting: str
+    inputs: str
+    state: str
+    outline: str
+    opaque: list[str]
+    versions: dict[str, str]
+    devices: str
+    is_sampled: bool = False
+    turn: int = 0
+
+    def differences(self, other: "Trace") -> tuple[Part, ...]:
+        """Name the parts that differ, but not those that only follow from another."""
+        data: tuple[Part, ...] = ("data",) if self.data != other.data else ()
+        if data and self.inputs != other.inputs:
+            return data
+        if self.task != other.task:
+            return "task", *data
+        return ("method", *data) if self.method != other.method else data
+
+    def upgrades(self, other: "Trace") -> list[str]:
+        """List the libraries of which the two had different versions."""
+        return [k for k, x in self.versions.items() if other.versions.get(k, x) != x]
+
+    def is_comparable(self, other: "Trace") -> bool:
+        """Return whether the same code would have given both the same digests."""
+        return self.devices == other.devices and not self.upgrades(other)

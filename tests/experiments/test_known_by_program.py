@@ -1,0 +1,290 @@
+"""A run with the user's code is judged by its traced program and its data."""
+
+import functools
+import importlib
+import importlib.util
+import sys
+from pathlib import Path
+
+import jax
+import numpy as np
+import optax
+import pytest
+
+from bagua_jax import experiments
+from bagua_jax._internal.jaxprs import digests
+from bagua_jax._internal.system import stopping
+from bagua_jax.entries import algorithm
+from bagua_jax.experiments import config, tasks
+from bagua_jax.experiments.config import _caches, catalog
+from bagua_jax.experiments.runs._training import sources, traced, verdicts
+from bagua_jax.experiments.runs._training.member import Member
+from bagua_jax.experiments.tasks import _fingerprint
+
+# Two steps at the rate 0.5 take the parameter to three quarters of y + target.
+STUDY = """
+import jax, jax.numpy as jnp, numpy as np
+from bagua_jax.experiments.tasks import Data, Task
+
+def make(target=0.0, y=0.0, width=1, shown=lambda x: x):
+    rows = np.full((16, 1), y)
+    return Task(
+        "one number",
+        lambda key: jnp.zeros(width),
+        lambda p, batch: ((p[None] - batch - target) ** 2).mean(0).sum() / 2,
+        lambda seed, workers: Data(rows, np.arange(16) % 2, rows),
+        lambda p, test: {"value": shown(p[0] / 0.75)},
+    )
+
+class Config: pass
+cfg = Config()
+def task(): return make(**vars(cfg))
+def unseeded(): return make(np.random.rand())
+def on_host():
+    return make(1.0, shown=lambda x: jax.pure_callback(lambda x: 1 * x, x, x))
+"""
+SMALL = {"experiment": "e", "workers": 2, "steps": 2, "batch_size": 4}
+SMALL |= {"optimizer": "sgd(0.5)", "algorithms": ["gradient_allreduce"]}
+
+
+class Session:
+    """A process that has imported ``study``."""
+
+    def __init__(self, monkeypatch):
+        self.monkeypatch = monkeypatch
+        self.saved = []
+        self.stops = False
+        save = Member.save
+
+        def save_and_stop(member, step, state):
+            save(member, step, state)
+            self.saved.append(step)
+            if self.stops:
+                raise KeyboardInterrupt
+
+        monkeypatch.setattr(Member, "save", save_and_stop)
+        self.restart()
+
+    def restart(self, text=STUDY, name="study"):
+        Path("study.py").write_text(text)
+        verdicts._turns.clear()
+        spec = importlib.util.spec_from_file_location(name, Path("study.py").absolute())
+        self.study = importlib.util.module_from_spec(spec)
+        self.monkeypatch.setitem(sys.modules, name, self.study)
+        spec.loader.exec_module(self.study)
+
+    def train(self, task="study:task", **fields):
+        """Return the result, and the steps that were taken for it."""
+        self.saved = []
+        self.run, *_ = experiments.run(SMALL, task=task, checkpoint_every=1, **fields)
+        return round(self.run.summary["eval/value"], 4), self.saved
+
+    def stop(self, *task):
+        self.stops = True
+        with pytest.raises(KeyboardInterrupt):
+            self.train(*task)
+        self.stops = False
+        stopping.in_force = None
+
+    def upgrade(self):
+        self.monkeypatch.setattr(optax, "__version__", "99")
+        self.monkeypatch.setattr(digests, "_type", str)
+
+
+@pytest.fixture
+def session(lab, plain, monkeypatch):
+    monkeypatch.chdir(lab.root)
+    monkeypatch.syspath_prepend(lab.root)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    monkeypatch.delattr(sys, "ps1", raising=False)
+    return Session(monkeypatch)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("setting", "part"), [("target", "task"), ("y", "data")])
+def test_a_setting_repeats_the_run_and_its_undoing_does_not(
+    session, capsys, setting, part
+):
+    assert session.train() == (0, [1, 2])
+    setattr(session.study.cfg, setting, 2.0)
+    with pytest.warns(UserWarning, match=f"the {part} changed, and this result"):
+        assert session.train(reuse=True) == (0, [])
+    assert session.train() == (2, [1, 2])
+    assert f"the {part} changed, so the run starts again" in capsys.readouterr().out
+    session.restart(STUDY.replace("import jax,", "print('plots')\nimport os, jax,"))
+    assert session.train() == (0, [])
+    assert len(experiments.load("runs")) == 1  # with no warning of the edit
+
+
+def test_a_stopped_run_goes_on_with_other_constants_but_not_with_other_shapes(session):
+    session.stop()
+    session.study.cfg.width = 2
+    session.stop()
+    assert session.saved == [1]
+    session.study.cfg.target = 3.0
+    with pytest.warns(UserWarning, match="constants differed after a restart"):
+        assert session.train() == (2, [2])
+    with pytest.warns(UserWarning, match="constants differed after a restart"):
+        experiments.load("runs")
+
+
+def test_a_draw_without_a_seed_repeats_nothing(session):
+    value, _ = session.train("study:unseeded")
+    with pytest.warns(UserWarning, match="give every random draw a seed"):
+        assert session.train("study:unseeded") == (value, [])
+
+
+def test_unseeded_data_hide_no_setting_of_the_loss(session):
+    def task():
+        drawn = session.study.make(y=np.random.default_rng().uniform(0, 1e-6))
+        return session.study.task()._replace(data=drawn.data)
+
+    session.study.drawn = task
+    session.train("study:drawn")
+    session.study.cfg.target = 2.0
+    assert session.train("study:drawn") == (2, [1, 2])
+
+
+def test_the_file_decides_about_an_array_that_is_only_sampled(session):
+    session.monkeypatch.setattr(_fingerprint, "_MAX_EXACT_BYTES", 16)
+    session.study.read = lambda: session.study.make(y=np.load("y.npy"))
+    for last in 0.0, 1.0:
+        np.save("y.npy", np.append(np.zeros(15), last)[:, None])
+        assert session.train("study:read")[1] == [1, 2]
+
+
+def test_a_job_follows_its_own_settings_but_not_what_a_restart_changes(session):
+    session.monkeypatch.setenv("SLURM_JOB_ID", "1")
+    session.train()
+    session.restart()
+    session.study.cfg.target = 1.0
+    for read in session.train, lambda: experiments.load("runs"):
+        with pytest.warns(UserWarning, match="the task now has other constants"):
+            read()
+    assert session.saved == []
+    session.study.cfg.target = 2.0
+    assert session.train() == (2, [1, 2])
+
+
+def test_a_script_with_a_loop_continues_each_of_its_tasks(session):
+    session.restart(name="__main__")
+    session.train(session.study.make(y=1.0))
+    session.stop(session.study.make(y=2.0))
+    session.restart(name="__main__")
+    assert session.train(session.study.make(y=1.0)) == (1, [])
+    assert session.train(session.study.make(y=2.0)) == (2, [2])
+    session.upgrade()
+    session.restart(name="__main__")
+    for y in 1.0, 2.0:
+        assert session.train(session.study.make(y=y)) == (y, [])
+
+
+@pytest.mark.parametrize("name", ["study", "__main__"])
+def test_the_files_decide_about_code_on_the_host(session, capsys, name):
+    edited = STUDY.replace("1 * x", "2 * x")
+    for text, *expected in (STUDY, 1, [1, 2]), (STUDY, 1, []), (edited, 2, [1, 2]):
+        session.restart(text, name)
+        assert [*session.train(f"{name}:on_host")] == expected
+    assert "does not show the code of pure_callback" in capsys.readouterr().out
+
+
+def test_an_upgrade_keeps_the_run_of_a_cell_and_the_next_edit_shows(session):
+    session.train(session.study.make(1.0))
+    session.upgrade()
+    with pytest.warns(UserWarning, match="another version of optax"):
+        assert session.train(session.study.make(1.0)) == (1, [])
+    assert session.train(session.study.make(2.0)) == (2, [1, 2])
+
+
+def test_a_run_of_version_0_10_is_kept_and_then_known_by_its_program(session):
+    session.train()
+    run = session.run.run
+    sources.write(run, sources.stored(run), [])
+    assert session.train() == (0, [])
+    session.study.cfg.target = 2.0
+    assert session.train() == (2, [1, 2])
+
+
+def test_a_new_label_takes_no_run_of_another_program(session):
+    session.train()
+    session.study.cfg.target = 2.0
+    other = {"name": "gradient_allreduce", "label": "other"}
+    assert session.train(algorithms=[other]) == (2, [1, 2])
+
+
+@pytest.mark.parametrize("sweep", [None, {"seed": [0, 1]}])
+def test_a_module_that_turns_on_64_bits_has_them_in_every_call(session, sweep):
+    Path("study.py").write_text(f"{STUDY}jax.config.update('jax_enable_x64', True)")
+    importlib.invalidate_caches()
+    for is_new, is_trained in (True, True), (False, False), (True, False):
+        if is_new:
+            del sys.modules["study"]
+        assert bool(session.train(sweep=sweep)[1]) == is_trained
+        assert session.run.model().dtype == np.float64
+        assert not jax.enable_x64.value
+
+
+def capped(cap, least=jax.numpy.minimum):
+    @algorithm("optimizer")
+    def method(learning_rate: float, *, axis_name, seed: int = 0):
+        rate = least(learning_rate, cap)
+        return optax.stateless(lambda g, _: -rate * jax.lax.pmean(g, axis_name))
+
+    return functools.partial(method, learning_rate=0.5)
+
+
+def test_a_grid_traces_once_for_each_method_and_our_own_code_never(session):
+    calls = []
+    of = digests.of
+    session.monkeypatch.setattr(digests, "of", lambda x: calls.append(x) or of(x))
+    experiments.run(SMALL, task="quadratic")
+    assert not calls
+    grid = {"seed": [0, 1], "optimizer.learning_rate": [0.1, 0.2]}
+    session.train(algorithms=["gradient_allreduce", capped(1.0)], sweep=grid)
+    assert len(calls) == 3  # with that of the task
+
+
+def trace_of(**fields):
+    _caches.clear()
+    usual = {"experiment": "e", "task": "own_federated:task", "batch_size": 2}
+    experiment = config.parse_experiment(usual | fields)
+    run = catalog.written_out(experiment.algorithms[0], experiment)
+    return traced.of(run, *tasks.with_data(run.task, 0, run.workers))
+
+
+def test_a_method_that_reads_its_rate_in_python_is_traced_for_each(plain):
+    def trace(cap, rate):
+        capped(cap, min)
+        return trace_of(algorithms=[f"{__name__}:method(learning_rate={rate})"])
+
+    assert trace(1.0, 0.1).differences(trace(2.0, 0.1)) == ()
+    assert trace(1.0, 3.0).differences(trace(2.0, 3.0)) == ("method",)
+
+
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        ("feddyn", {"local_epochs": 1, "rounds": 2}),
+        ("mimelite", {"local_epochs": 1, "rounds": 2, "batch_size": "full"}),
+        ("fedcm", {"participation": 2}),
+        ("fedcm", {"per_node": 2, "accumulate": 2, "on_nan": "skip"}),
+    ],
+)
+def test_the_method_of_any_kind_of_run_is_in_its_program(plain, method, fields):
+    def trace(value):
+        given = {"name": f"own_methods:{method}"}
+        given |= {"alpha" if method == "feddyn" else "beta": value}
+        given |= {} if "rounds" in fields else {"local_steps": 2}
+        return trace_of(algorithms=[given], workers=4, **fields)
+
+    first = trace(0.5)
+    assert first == trace(0.5) and not first.opaque
+    assert first.differences(trace(0.25)) == ("method",)
+
+
+def test_a_custom_partition_counts_as_data(session):
+    def trace(cut):
+        session.study.split = lambda data, workers, seed: np.split(np.arange(16), [cut])
+        return trace_of(**SMALL, task="study:task", sharding="study:split")
+
+    assert trace(8).differences(trace(9)) == ("data",)

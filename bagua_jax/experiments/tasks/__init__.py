@@ -31,7 +31,7 @@ any module that Python can import from the working directory::
 and a config names it: ``task: my_package.my_module:my_task``.
 
 :func:`from_model` makes a task from a flax or Equinox model and two arrays. A table
-needs no code: ``task: flowers.csv``.
+needs no code: ``task: flowers.csv``. A problem of ``theory.from_loss`` is a task, too.
 """
 
 import functools
@@ -48,7 +48,13 @@ from bagua_jax.experiments.config.messages import (
     quote,
 )
 from bagua_jax.experiments.config.strict_yaml import read_call_text
-from bagua_jax.experiments.tasks import _checks, _files_read, _images, _libsvm_file
+from bagua_jax.experiments.tasks import (
+    _checks,
+    _files_read,
+    _from_loss,
+    _images,
+    _libsvm_file,
+)
 from bagua_jax.experiments.tasks._libsvm import libsvm
 from bagua_jax.experiments.tasks._models import from_model
 from bagua_jax.experiments.tasks._table import table
@@ -143,6 +149,8 @@ def load(name: str) -> Task:
             f"task: {quote(name)} failed: {_checks.describe(error)}."
             f"{_paths.unset(name)}"
         ) from error
+    if _from_loss.is_problem(task):
+        return _from_loss.task_of(task)
     if not isinstance(task, Task):
         raise ConfigError(
             f"task: {quote(name)} must be a Task or a function that returns one, got "

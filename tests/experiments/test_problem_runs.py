@@ -1,0 +1,139 @@
+"""One problem and one method go through ``experiments.run`` and ``compare``."""
+
+from functools import partial
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from pytest import approx
+
+from bagua_jax import experiments, theory
+from bagua_jax.algorithms import ef21, local_sgd
+from bagua_jax.compressors import topk
+from bagua_jax.experiments.config import ConfigError
+
+RNG = np.random.default_rng(0)
+A = RNG.normal(size=(4, 6, 2))
+Y = A.sum(2) + RNG.normal(size=(4, 6)) + np.arange(4)[:, None]
+BEST = np.linalg.lstsq(A.reshape(-1, 2), Y.ravel())[0]
+SGD = "gradient_allreduce"
+
+
+def squares(x, batch):
+    return ((batch[0] @ x - batch[1]) ** 2).mean() / 2
+
+
+def train(lab, problem, algorithms=(SGD,), **fields):
+    config = {"steps": 6, "output": lab.root}
+    return experiments.run(config, task=problem, algorithms=algorithms, **fields)
+
+
+def fedavg_by_hand(rates, period):
+    x = np.ones((4, 2))
+    for t, rate in enumerate(rates, 1):
+        x = x - rate * np.einsum("nma,nm->na", A, (A @ x[..., None])[..., 0] - Y) / 6
+        x = x if t % period else 0 * x + x.mean(0)
+    return x.mean(0)
+
+
+FIELDS = {
+    "plain": {},
+    "devices": {"where": "devices"},
+    "float64": {"compute": "float64", "sweep": {"seed": [0, 1]}},
+    "server": {"weighting": "size"},
+}
+
+
+@pytest.mark.release_except("plain", "float64", "devices")
+@pytest.mark.parametrize("name", FIELDS)
+def test_a_run_has_the_problems_rows_start_and_loss(lab, name):
+    def loss(p, batch):
+        return weight * squares(jnp.stack([p["a"], p["b"]]), batch)
+
+    weight = 1
+    problem = theory.from_loss(loss, {"a": 1.0, "b": 1.0}, (A, Y))
+    weight = 5
+    ours = {"name": partial(local_sgd, local_steps=3), "label": "FedAvg"}
+    run, *_ = train(lab, problem, [ours], **FIELDS[name])
+    x = fedavg_by_hand([0.1] * 6, 3)
+    gap = squares(x, (A, Y)) - squares(BEST, (A, Y))
+    found = run.summary["eval/gap"], run.summary["eval/distance_to_optimum"]
+    rounding = 1e-11 if name == "float64" else 1e-4
+    assert found == approx((gap, np.linalg.norm(x - BEST)), rounding)
+    assert [run.model()[k] for k in "ab"] == approx(x, rounding)
+
+
+def test_a_run_draws_with_replacement_and_reaches_the_floor(lab):
+    problem = theory.from_loss(lambda x, y: ((x - y) ** 2).mean() / 2, 0.0, Y, 3)
+    fields = {"steps": 4000, "eval_every": 5, "optimizer": {"learning_rate": 0.3}}
+    for run in train(lab, problem, sweep={"batch_size": [3, 8]}, **fields):
+        floor = 0.3 / (2 - 0.3) * Y.var(1).mean() / (4 * run.settings["batch_size"])
+        distances = experiments.frame([run])["eval/distance_to_optimum"][50:]
+        assert (distances**2).mean() == approx(floor, 0.15)
+
+
+def test_a_schedule_is_a_learning_rate(lab):
+    problem = theory.from_loss(squares, np.ones(2), (A, Y))
+    for schedule in (
+        optax.linear_schedule(0.5, 0, 6),
+        optax.linear_schedule(0.2, 0, 6),
+        lambda steps: 0.3 / (1 + steps),
+    ):
+        (run,) = train(lab, problem, optimizer={"learning_rate": schedule})
+        due = fedavg_by_hand([float(schedule(t)) for t in range(6)], 1)
+        assert np.asarray(run.model()) == approx(due, 1e-5)
+
+
+def test_what_contradicts_the_problem_is_said(lab):
+    def loss(x, batch):
+        return weight * squares(x, batch)
+
+    weight = 1
+    problem = theory.from_loss(loss, np.ones(2), (A, Y), 2)
+    for fields in {"workers": 2}, {"sharding": "iid"}:
+        with pytest.raises(ConfigError, match="Write workers: 4, sharding: natural"):
+            train(lab, problem, **fields)
+    with pytest.raises(UserWarning, match="config's 5 has no effect"):
+        experiments.run({"task": problem, "batch_size": 5, "output": lab.root})
+    weight = 2
+    with pytest.raises(Exception, match="loss has changed"):
+        train(lab, problem, batch_size=3)
+
+
+def test_without_an_optimum_the_loss_is_recorded(lab):
+    problem = theory.from_loss(squares, np.ones(2), (A * [1, 0], Y))
+    with pytest.warns(UserWarning, match="no gap, because the optimum is not unique"):
+        (run,) = train(lab, problem)
+    due = squares(np.asarray(run.model()), (A * [1, 0], Y))
+    assert run.summary["eval/loss"] == approx(due)
+
+
+def test_compare_takes_only_these_runs_and_returns_the_best(lab, capsys):
+    problem = theory.from_loss(squares, np.ones(2), (A, Y))
+    rates = np.logspace(-2, -1, 4)
+    grid = {"optimizer.learning_rate": rates}
+    runs = train(lab, problem, [partial(ef21, topk(0.5)), SGD], sweep=grid)
+    some = [x for x in runs if x.settings["optimizer.learning_rate"] < 0.09]
+    table, figure = lab.root / "t.tex", lab.root / "f.pdf"
+    lab.draws = True
+    capsys.readouterr()
+    options = {"panel": "uplink", "legend": {SGD: "GD"}, "ylim": np.array([1e-3, 9])}
+    best = experiments.compare(
+        some * 2, best=True, table=table, figure=figure, **options
+    )
+    assert best == [runs[2], runs[6]]
+    assert "rate 0.0464159" in table.read_text() and figure.stat().st_size
+    assert "better='higher'" in capsys.readouterr().out
+    assert len(experiments.compare(lab.root, panel="steps")) == 8
+    for options, message in [
+        ({"untill": 1}, "did you mean 'until'"),
+        ({"table": "t.doc"}, "compare: table: must end"),
+        ({"panel": "predicted"}, "needs network="),
+        ({"ylim": 1}, "two numbers"),
+        ({"against": "bites"}, "did you mean 'bytes'"),
+    ]:
+        with pytest.raises(ConfigError, match=message):
+            experiments.compare(runs, **options)
+    with pytest.raises(ConfigError, match="list of finished runs"):
+        experiments.compare([runs])

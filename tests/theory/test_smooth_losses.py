@@ -141,6 +141,18 @@ def test_an_unscaled_table_is_predicted_rightly_or_with_advice(decades, kind):
         assert (found.floor, found.largest_learning_rate) == approx(due, 1e-3, 0)
 
 
+def test_a_loss_in_float32_gets_that_advice_sooner():
+    def loss(x, batch):
+        x, a, y = (each.astype("float32") for each in (x, *batch))
+        return jnp.mean((a @ x - y) ** 2) / 2
+
+    data = A[..., :2] * [0, 1] + [1, 30], 50 + A[..., 3]
+    with pytest.warns(UserWarning, match="rounding may add .* similar scales"):
+        theory.predict(
+            SGD, theory.from_loss(loss, A[0, 0, :2], data, 8), learning_rate=1e-4
+        )
+
+
 def test_data_in_another_form_get_their_own_advice():
     from scipy.sparse import csr_array
 

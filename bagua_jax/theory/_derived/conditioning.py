@@ -14,6 +14,7 @@ _MAX_CONDITION = 1e7
 _MAX_CONDITION_OF_QUADRATIC = 1e10  # each of its dimensions is solved alone
 _LEAST_PROGRESS = 1e-11
 _ROUNDING = 1e-15
+_SINGLE_ROUNDING = 3e-8
 _CURE = "Give the features similar scales, as in (a - a.mean(0)) / a.std(0)."
 
 
@@ -41,7 +42,9 @@ def doubt_of_floor(code: Code, rate: float, floor: float) -> str:
     if not code.rows or not rate:
         return ""
     size = max(abs(code.rows.optimum).max(), abs(code.x).max())
-    error = (size * _ROUNDING / (rate * _curvatures(code).min())) ** 2
+    curvatures = _curvatures(code)
+    of_loss = code.rows.is_single * _SINGLE_ROUNDING * curvatures.max()
+    error = (size * (_ROUNDING / rate + of_loss) / curvatures.min()) ** 2
     if not (1e-10 * size) ** 2 < floor < 100 * error:
         return ""
     return (

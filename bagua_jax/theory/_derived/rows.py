@@ -145,6 +145,7 @@ class Rows:
         full: [n, d, d + 1], for all rows of each worker.
         each: the matrices of single rows. A batch has their mean.
         batch_size: the rows that a worker draws, with replacement.
+        is_single: whether the matrices were computed in less than float64.
 
     Attributes:
         mean: [n, d, d + 1], the expected matrix of a batch.
@@ -157,7 +158,9 @@ class Rows:
         full: np.ndarray,
         each: Dense | RankOne,
         batch_size: int,
+        is_single: bool = False,
     ):
+        self.is_single = is_single
         self.optimum = optimum
         self.full = full
         self.each = each

@@ -76,7 +76,9 @@ def read(
         return Rows(near.point + shift, whole, Dense(whole[:, None]), 1)
     each = _of_rows(near, batch, data, batch_size)
     _require_sums(near, batch, data, batch_size, each)
-    return Rows(near.point + shift, whole, each.shifted(shift), batch_size)
+    return Rows(
+        near.point + shift, whole, each.shifted(shift), batch_size, batch.is_single
+    )
 
 
 def _product(

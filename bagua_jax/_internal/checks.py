@@ -107,8 +107,8 @@ def params_for(
 
 def pair_of(result: Any, like: Any, caller: str, first: str) -> tuple[Any, Any]:
     """Check that a step has returned a tree ``like``, named ``first``, and a state."""
-    is_tree = result is None or isinstance(result, Mapping | jax.Array)
-    if is_tree or (isinstance(result, tuple | list) and len(result) != 2):
+    has_other_length = isinstance(result, tuple | list) and len(result) != 2
+    if result is None or isinstance(result, Mapping | jax.Array) or has_other_length:
         raise ValueError(
             f"{caller}: step must return the pair ({first}, state); got "
             f"{structures.describe(result)}."

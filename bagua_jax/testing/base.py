@@ -58,6 +58,7 @@ def run_all(
     """
     failures: dict[tuple[str, str], dict[str, str]] = {}  # reason -> cure by name
     count = 0
+    cause = None
     for name, check, cure in checks:
         count += 1
         try:
@@ -69,6 +70,7 @@ def run_all(
             if not isinstance(error, AssertionError):
                 seen = f"{type(error).__name__}: {seen}"
             if frame := last_own_frame(error):
+                cause = cause or error
                 key = (
                     f"{seen} ({frame.filename}, line {frame.lineno}: {frame.line})",
                     "",
@@ -88,4 +90,4 @@ def run_all(
     if failures:
         failed = sum(map(len, failures.values()))
         head = f"{subject}: {failed} of {count} checks failed."
-        raise AssertionError("\n".join([head, *lines]))
+        raise AssertionError("\n".join([head, *lines])) from cause

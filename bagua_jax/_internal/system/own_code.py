@@ -40,7 +40,7 @@ def last_own_frame(error: BaseException) -> traceback.FrameSummary | None:
 
 def own_frames(entry: TracebackType | None) -> TracebackType | None:
     """Return a traceback with only the frames of the user's own code."""
-    entries = []
+    entries: list[TracebackType] = []
     while entry is not None:
         entries.append(entry)
         entry = entry.tb_next

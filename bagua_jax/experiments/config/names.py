@@ -74,9 +74,10 @@ def find(name: str, registry: Mapping[str, Any], what: str, where: str) -> Any:
     try:
         module = importlib.import_module(module_name)
     except (Exception, SystemExit) as error:
+        searched = " The working directory and PYTHONPATH are searched."
         raise ConfigError(
-            f"{where}: {quote(name)} cannot be imported: {describe_exception(error)}. "
-            "The working directory and PYTHONPATH are searched."
+            f"{where}: {quote(name)} cannot be imported: {describe_exception(error)}."
+            + searched * isinstance(error, ModuleNotFoundError)
         ) from error
     if _is_x64_on() and not was_wide:
         _code.with_x64.add(module)

@@ -20,6 +20,7 @@ from bagua_jax.experiments.config import (
     OptimizerConfig,
     Run,
     _arguments,
+    _keywords,
     check_value,
 )
 from bagua_jax.experiments.runs._files import integrity
@@ -58,7 +59,7 @@ def warn_if_outdated(run: Run, folder: Path) -> None:
 def _warn_once(experiment: Path, version: str, fault: str) -> None:
     warning.warn(
         f"{experiment.name}: version {version} began runs with {fault}. This is "
-        "corrected in new runs; --overwrite repeats the old ones."
+        + _keywords.spoken("corrected in new runs; --overwrite repeats the old ones.")
     )
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from rich.console import Console
 
 from bagua_jax import processes
-from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config import Run, _building
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     RunError,
@@ -125,7 +125,8 @@ def execute(
         folder.failed(traceback.format_exc())
         where = f"The traceback is in {folder.path / 'log.txt'}."
         kind = Crashed if several else RunError
-        raise kind(f"{describe_exception(error)}. {where}") from error
+        what = _building.fault(run, error) or describe_exception(error)
+        raise kind(f"{str(what).rstrip('.')}. {where}") from error
 
 
 def _open(

@@ -116,10 +116,6 @@ class CompareCommand:
                 f"{quote(str(self.figure))}."
             )
 
-    def _worded(self, text: str) -> str:
-        """Return a hint with its flags as the caller writes them."""
-        return text
-
     def _show(self, path: Path, draw: Callable[[Path], None]) -> None:
         """Show a written figure, where that is possible; ``draw`` writes it again."""
 
@@ -189,7 +185,7 @@ def _compare_task_runs(
         best = _tabulate_costs(command, shown, metric, axes, title, tables)
     else:
         best = set()
-        _tabulate_final_values(command, shown, metric, title, tables)
+        _tabulate_final_values(shown, metric, title, tables)
 
     compared = [own for own in shown if own.name in best or not command.best]
     console = base.console()
@@ -198,9 +194,7 @@ def _compare_task_runs(
         shown = [own for own in shown if own.name in best]
         if not command.best:
             console.print(
-                command._worded(
-                    "Drawing the best of each algorithm (--every draws all) ..."
-                ),
+                "Drawing the best of each algorithm (--every draws all) ...",
                 style="dim",
             )
     network, layout = command.network, command.layout
@@ -351,9 +345,9 @@ def _tabulate_costs(
 
     console.print(title, style="bold")
     console.print(table)
-    console.print(command._worded(caption + hint), style="dim")
+    console.print(caption + hint, style="dim")
     for line in (direction.advice(metric), *notes):
-        console.print(command._worded(line), soft_wrap=True)
+        console.print(line, soft_wrap=True)
     for file in files:
         whole, _ = aligned.table(
             shown, metric, command.until, against=axes.drawn, by=by
@@ -367,7 +361,6 @@ def _tabulate_costs(
 
 
 def _tabulate_final_values(
-    command: CompareCommand,
     shown: "Sequence[Aligned]",
     metric: str,
     title: str,
@@ -380,8 +373,7 @@ def _tabulate_final_values(
     console = base.console()
     console.print(title, style="bold")
     console.print(table)
-    hint = command._worded("--better or --until makes it a goal.")
-    console.print(f"{caption} {hint}", style="dim")
+    console.print(f"{caption} --better or --until makes it a goal.", style="dim")
     for file in files:
         note = " ".join([caption, *_cautions(shown)])
         export.write(file, table, note, aligned.final_records(shown, metric))

@@ -1,7 +1,7 @@
 """``experiments.compare``: the command ``compare`` as a function."""
 
+import functools
 import os
-import re
 import sys
 import tempfile
 import typing
@@ -17,7 +17,7 @@ from bagua_jax.experiments._commands import base, process
 from bagua_jax.experiments._commands import compare as compare_command
 from bagua_jax.experiments._commands.compare import CompareCommand
 from bagua_jax.experiments._reports.layout import Layout
-from bagua_jax.experiments.config import check_value
+from bagua_jax.experiments.config import _keywords, check_value
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
@@ -30,11 +30,9 @@ _TYPES = {
     for name, hint in (typing.get_type_hints(CompareCommand) | _OF_LAYOUT).items()
     if name not in ("runs", "layout")
 }
-_FLAG = re.compile(
-    rf"(?<![\w-])--({'|'.join(_TYPES)})\b(?: (higher|lower|uplink|linear)|(:))?"
-)
 
 
+@functools.partial(_keywords.in_python, further=_TYPES)
 def compare(runs: _Source | Iterable[_Source], **options: Any) -> list[Finished]:
     """Compare these runs in a table and a figure, as ``bagua-jax compare`` does.
 
@@ -83,15 +81,12 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> list[Finished]
             found += base.read_runs(paths) if paths else []
             return compare_command.execute(command, _distinct(found), folder)
         except ConfigError as error:
-            error.args = (f"experiments.compare: {_with_keywords(str(error))}",)
+            error.args = (f"experiments.compare: {error}",)
             raise
 
 
 class _Call(CompareCommand):
     """The command, called from Python."""
-
-    def _worded(self, text: str) -> str:
-        return _with_keywords(text)
 
     def _show(self, path: Path, draw: Callable[[Path], None]) -> None:
         ipython = sys.modules.get("IPython")
@@ -104,20 +99,6 @@ class _Call(CompareCommand):
                 path = Path(scratch, "figure.png")
                 draw(path)
             display(Image(path.read_bytes(), retina=bool(self.panel)))
-
-
-def _with_keywords(text: str) -> str:
-    """Write the flags of a message as keywords.
-
-    >>> _with_keywords("--ylim: needs --panel, or --yscale linear.")
-    "ylim: needs panel=, or yscale='linear'."
-    """
-
-    def keyword(flag: re.Match[str]) -> str:
-        name, value, colon = flag.groups()
-        return f"{name}={value!r}" if value else name + (colon or "=")
-
-    return _FLAG.sub(keyword, text)
 
 
 def _distinct(runs: list[Finished]) -> list[Finished]:

@@ -7,7 +7,7 @@ import contextvars
 import dataclasses
 import functools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import ParamSpec, TypeVar
 
 from bagua_jax._internal.system import own_code
@@ -17,6 +17,7 @@ from bagua_jax.experiments.config.messages import ConfigError, RunError
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _IS_PYTHON = contextvars.ContextVar("is_python", default=False)
+_FURTHER = contextvars.ContextVar[Collection[str]]("further_keywords", default=())
 _SWITCHES = {
     "overwrite": "overwrite=True",
     "reuse": "reuse=True",
@@ -26,7 +27,8 @@ _SWITCHES = {
 _FLAG = re.compile(
     r"""`[^`]*`|(?<!\w)'[^']*'|"[^"]*"|"""
     r"(?<![^\s(])--(?P<name>[a-z][a-z-]*(?:\.[a-z-]+)?)"
-    r"(?: (?P<number>\d+(?:\.\d+)?)| (?P<word>simulate|devices|FOLDER))?(?![\w/-])"
+    r"(?: (?P<number>\d+(?:\.\d+)?)| (?P<word>simulate|devices|FOLDER"
+    r"|higher|lower|uplink|linear))?(?![\w/-])"
 )
 
 
@@ -43,24 +45,29 @@ def spoken(message: str) -> str:
 def _keyword(found: re.Match[str]) -> str:
     name = (found["name"] or "").replace("-", "_")
     fields = {field.name for field in dataclasses.fields(ExperimentConfig)}
-    if name.partition(".")[0] not in fields:
+    if name.partition(".")[0] not in {*fields, *_FURTHER.get()}:
         return _SWITCHES.get(name, found[0])
     value = repr(found["word"]) if found["word"] else found["number"] or ""
     if "." in name:
         return f"**{{{name!r}: {value}}}" if value else name
-    return f"{name}={value}"
+    is_subject = name in _FURTHER.get() and found.string.startswith(":", found.end())
+    return name if is_subject and not value else f"{name}={value}"
 
 
-def in_python(function: Callable[_P, _T]) -> Callable[_P, _T]:
+def in_python(
+    function: Callable[_P, _T], further: Collection[str] = ()
+) -> Callable[_P, _T]:
     """Decorate a function that users call from Python.
 
     Its errors are translated, and their tracebacks end in the user's code that has
-    caused them. During the call, :func:`spoken` translates other messages.
+    caused them. During the call, :func:`spoken` translates other messages. ``further``
+    are its keywords that are no fields of a config.
     """
 
     @functools.wraps(function)
     def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
         token = _IS_PYTHON.set(True)
+        of_further = _FURTHER.set(further)
         try:
             return function(*args, **kwargs)
         except (ConfigError, RunError) as error:
@@ -69,5 +76,6 @@ def in_python(function: Callable[_P, _T]) -> Callable[_P, _T]:
             raise
         finally:
             _IS_PYTHON.reset(token)
+            _FURTHER.reset(of_further)
 
     return call

@@ -97,6 +97,8 @@ class Code:
             except (TypeError, ValueError):
                 if not self._is_traced:
                     raise
+                step = None
+            if step is None:  # outside of the handler, so a mistake is shown only once
                 self._is_traced = False
                 return self._prober(rate)
             numbers = int(step.is_float.sum())

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax import lax
 
 from bagua_jax import branches
@@ -19,6 +20,10 @@ from bagua_jax._internal.replication import (
 from bagua_jax.compressors import numerics
 from bagua_jax.primitives import collectives
 
+# XLA reserves a second buffer for all arrays that one loop averages, also in steps that
+# skip the loop. Loops that follow each other share that memory.
+_PARTS = 6
+
 
 @jax.jit
 def checksum(x: jax.Array) -> jax.Array:
@@ -26,7 +31,14 @@ def checksum(x: jax.Array) -> jax.Array:
     bits = jnp.atleast_1d(x).view(f"uint{min(32, 8 * x.dtype.itemsize)}")
     places = jnp.arange(bits.size, dtype=jnp.uint32).reshape(bits.shape)
     mixed = numerics.hashed(jnp.stack([0 * places, places]), bits.astype(jnp.uint32))
-    return jnp.sum(mixed, dtype=jnp.uint32)
+    # XLA's CPU compiler writes the terms of a single sum to memory, but not of a pair.
+    halves = mixed >> 16, mixed & 0xFFFF
+    high, low = lax.reduce(halves, (np.uint32(0),) * 2, _add_pairs, range(bits.ndim))
+    return (high << 16) + low
+
+
+def _add_pairs(a: Sequence[jax.Array], b: Sequence[jax.Array]) -> tuple[jax.Array, ...]:
+    return a[0] + b[0], a[1] + b[1]
 
 
 def are_equal(arrays: Sequence[jax.Array], axis_name: AxisName) -> list[jax.Array]:
@@ -52,7 +64,7 @@ def made_equal(arrays: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.A
     """Average arrays if they differ between workers; they keep their types.
 
     Communication:
-        That of :func:`are_equal`, and an all-reduce of the arrays only if some differ.
+        That of :func:`are_equal`, and all-reduces of the arrays only if some differ.
     """
 
     def mean(x):
@@ -68,8 +80,18 @@ def made_equal(arrays: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.A
     results = dict(enumerate(arrays))
     for group in groups.values():  # a predicate varies over the other axes of its group
         is_apart = ~jnp.stack(are_equal([*group.values()], axes)).all()
-        results |= branches.update_if(is_apart, averaged, group, shares=(1, 0))
+        for part in _parts(group):
+            results |= branches.update_if(is_apart, averaged, part, shares=(1, 0))
     return [*results.values()]
+
+
+def _parts(arrays: dict[int, jax.Array]) -> list[dict[int, jax.Array]]:
+    """Deal arrays into a few parts of similar size."""
+    parts: list[dict[int, jax.Array]] = [{} for _ in range(_PARTS)]
+    for k in sorted(arrays, key=lambda k: -arrays[k].size):
+        smallest = min(parts, key=lambda part: sum(x.size for x in part.values()))
+        smallest[k] = arrays[k]
+    return [part for part in parts if part]
 
 
 def of_first_worker(x: jax.Array, axis: str) -> jax.Array:

@@ -106,7 +106,15 @@ def transposed_matmul(a: jax.Array, b: jax.Array) -> jax.Array:
         >>> transposed_matmul(jnp.ones((3, 16)), jnp.ones((3, 1))).shape
         (16, 1)
     """
-    # B has many columns, so transposing A costs less than the product.
-    if 8 * b.shape[-1] > a.shape[-1]:
+
+    def direct(a, b):
         return matmul(a.mT, b)
-    return materialize(matmul(b.mT, a)).mT
+
+    def swapped(a, b):
+        return materialize(matmul(b.mT, a)).mT
+
+    if 8 * b.shape[-1] <= a.shape[-1]:
+        return swapped(a, b)
+    # B has many columns, so transposing A costs less than the product. But the GPU
+    # compiler of jax 0.10 finds no tiles for the direct form of simulated workers.
+    return lax.platform_dependent(a, b, cpu=direct, default=swapped)

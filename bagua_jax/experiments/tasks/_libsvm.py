@@ -10,6 +10,7 @@ import numpy as np
 
 from bagua_jax._internal import precision
 from bagua_jax._internal.system import extras
+from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import (
     _curvature,
@@ -85,6 +86,7 @@ def libsvm(
     test_rows = [_libsvm_rows.stored(x) for x, _ in held_out]
     _require_memory(path, [rows, *test_rows])
 
+    @in_full_precision
     def objective(x, batch):
         x, batch = precision.wide_floats((x, batch))
         losses = batch["weights"] * kind.terms(rows.times(batch, x), batch)
@@ -114,6 +116,7 @@ def libsvm(
         del seed
         return arrays(workers, jnp.result_type(float))
 
+    @in_full_precision
     def evaluate(x, known):
         train = known["train"]
         found = {"gradient_norm_sq": jnp.sum(jax.grad(objective)(x, train) ** 2)}

@@ -16,6 +16,7 @@ import numpy as np
 
 from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
+from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 from bagua_jax.experiments.config.strict_yaml import read_yaml
 from bagua_jax.experiments.tasks import _libsvm_file, _supervised, networks
@@ -124,10 +125,13 @@ def table(
         }
     )
 
+    # Without hidden layers the problem is convex, and can be solved exactly.
+    last = networks.dense if layers else in_full_precision(networks.dense)
+
     def outputs(params, x):
         for i in range(layers):
             x = jax.nn.relu(networks.dense(params[f"Dense_{i}"], x))
-        return networks.dense(params[f"Dense_{layers}"], x)
+        return last(params[f"Dense_{layers}"], x)
 
     def loss(params, batch):
         return _supervised.default_loss(outputs(params, batch["x"]), batch["y"])

@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal import precision
+from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data, generator
 
@@ -87,6 +88,7 @@ def sign_counterexamples() -> Task:
     def kink(x):
         return 0.5 * magnitude(x[0] + x[1]) + magnitude(x[0] - x[1])
 
+    @in_full_precision
     def loss(params, batch):
         params, batch = precision.wide_floats((params, batch))
         squares = (batch["row"] @ params["least_squares"]) ** 2
@@ -99,6 +101,7 @@ def sign_counterexamples() -> Task:
         train = {"slope": slope, "row": np.tile(rows, (2 * workers, 1))}
         return Data(train, np.repeat(np.arange(workers), 4), {"row": rows})
 
+    @in_full_precision
     def evaluate(params, test):
         return {
             "least_squares_loss": jnp.mean(
@@ -128,6 +131,7 @@ def top1_counterexample() -> Task:
         del key
         return jnp.ones(3)
 
+    @in_full_precision
     def loss(x, batch):
         x, batch = precision.wide_floats((x, batch))
         return jnp.mean((batch["row"] @ x) ** 2) + 0.25 * jnp.sum(x**2)

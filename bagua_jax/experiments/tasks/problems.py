@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal import precision
+from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import _curvature
 from bagua_jax.experiments.tasks.base import Task
@@ -154,11 +155,13 @@ def _logistic_task(title: str, dim: int, decay: float, data: Any) -> Task:
         del key
         return jnp.zeros(dim)
 
+    @in_full_precision
     def loss(x, batch):
         x, batch = precision.wide_floats((x, batch))
         margins = batch["rows"] @ x
         return jnp.mean(jax.nn.softplus(-margins)) + 0.5 * decay * jnp.sum(x**2)
 
+    @in_full_precision
     def evaluate(x, test):
         difference = x - test["optimum"]
         # To avoid floating-point cancellation, subtract each term's tangent at the

@@ -9,7 +9,9 @@ import optax
 from jax import lax
 
 from bagua_jax import buckets, primitives
+from bagua_jax._internal.workarounds.fusion import materialize
 from bagua_jax.compressors import Compressor
+from bagua_jax.compressors._sending import as_sent
 from bagua_jax.compressors.numerics import largest_magnitude
 from bagua_jax.primitives import AxisName
 
@@ -152,7 +154,11 @@ def compression_error(
         >>> float(compression_error(minmax_uint8(), jnp.arange(4.0))) < 1e-5
         True
     """
-    payload, _ = compressor.compress(key, x, compressor.init(x))
+    payload, _ = as_sent(compressor, key, x, compressor.init(x))
+    # A CPU, too, drops a cast to 16 bits and back, if only a long sum reads the result.
+    payload = jax.tree.map(
+        lambda a: materialize(a) if jnp.result_type(a).itemsize == 2 else a, payload
+    )
     wide = x.astype(jnp.promote_types(x.dtype, jnp.float32))
     decoded = compressor.decompress(payload, x).astype(wide.dtype)
     largest = largest_magnitude(wide, axis=None)  # scaling keeps the squares in range

@@ -7,6 +7,7 @@ import numpy as np
 from jax import lax
 from jax.typing import DTypeLike
 
+from bagua_jax._internal.workarounds import rounding
 from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
 
 __all__ = ["cast"]
@@ -78,7 +79,8 @@ def cast(dtype: DTypeLike) -> Compressor:
 
     def compress(key, x, state):
         del key
-        return lax.bitcast_convert_type(x.astype(target), wire), state
+        bits = lax.bitcast_convert_type(x.astype(target), wire)
+        return rounding.keep_bits(bits), state
 
     def decompress(payload, like):
         return lax.bitcast_convert_type(payload, target).astype(like.dtype)

@@ -17,6 +17,7 @@ import numpy as np
 from jax import lax
 from jax.typing import DTypeLike
 
+from bagua_jax._internal.workarounds import rounding
 from bagua_jax._internal.workarounds.fusion import materialize
 from bagua_jax._internal.workarounds.tracing import traced_once
 
@@ -59,7 +60,7 @@ def magnitude_bits(x: jax.Array) -> tuple[jax.Array, jax.Array, Any]:
         x, in float32 if it was narrower; its bits without the sign; and the bits of
         infinity. Only the bits of NaN are larger than those of infinity.
     """
-    x = x.astype(jnp.promote_types(x.dtype, jnp.float32))
+    x = rounding.keep_range(x).astype(jnp.promote_types(x.dtype, jnp.float32))
     kind = np.dtype(f"int{8 * x.dtype.itemsize}").type
     bits = lax.bitcast_convert_type(x, kind) & kind(np.iinfo(kind).max)
     return x, bits, np.array(np.inf, x.dtype).view(kind)[()]
@@ -330,7 +331,7 @@ def divide(x: jax.Array, by: jax.Array) -> jax.Array:
         by: the divisor, in x's dtype; its shape broadcasts to that of x.
 
     Returns:
-        The correctly rounded quotient, like x.
+        The quotient, like x. A CPU rounds it correctly, and a GPU within two units.
 
     Example:
         >>> quotient = jax.jit(divide)(jnp.full(4, 7.0), jnp.float32(3))

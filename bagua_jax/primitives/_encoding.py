@@ -10,6 +10,7 @@ from jax.custom_derivatives import SymbolicZero
 
 from bagua_jax._internal import warning
 from bagua_jax.compressors import Compressor, Payload
+from bagua_jax.compressors._sending import as_sent
 
 
 def encoded(
@@ -21,7 +22,7 @@ def encoded(
         UserWarning: once for a compressor, if JAX differentiates by ``x`` and the
             payload travels as bytes.
     """
-    payload, state = compressor.compress(key, x, state)
+    payload, state = as_sent(compressor, key, x, state)
     leaves = jax.tree.leaves(payload)
     is_packed = len(leaves) > 1 and not compressor.facts.linear
     if is_packed or not any(jnp.issubdtype(a.dtype, jnp.inexact) for a in leaves):

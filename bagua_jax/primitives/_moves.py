@@ -12,6 +12,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal.replication import axis_size, inside_shard_map, worker_key
 from bagua_jax.compressors import Compressor
+from bagua_jax.compressors._sending import as_sent
 from bagua_jax.primitives import collectives
 from bagua_jax.primitives.payloads import as_row, pack, row_of, unpack
 
@@ -114,7 +115,7 @@ def _send_payloads(
     like = jax.ShapeDtypeStruct(x.shape[-1:], x.dtype)
 
     def compress(key, row):
-        return compressor.compress(key, row, ())[0]
+        return as_sent(compressor, key, row)[0]
 
     one = jax.eval_shape(compress, key, like)
 

@@ -6,6 +6,7 @@ import jax
 
 from bagua_jax._internal import dither, remainders
 from bagua_jax._internal.replication import AxisName, peer_axis, worker_local
+from bagua_jax._internal.workarounds import rounding
 from bagua_jax.primitives import collectives, gossip
 from bagua_jax.primitives.shards import node_shard, pad
 from bagua_jax.topologies import MixingStep, Topology
@@ -49,7 +50,7 @@ def mix_narrow(
     def mix_with(v, mixing: MixingStep):
         if mixing.is_mean:
             return worker_local(mean(v) if n > 1 else v, axis)
-        sent = remainders.rounded(v, dtype).astype(dtype)
+        sent = rounding.keep_range(remainders.rounded(v, dtype).astype(dtype))
         received = gossip.neighbours(sent, mixing, axis_name=axis)
         mixed = gossip.mix(sent, received, mixing, axis_name=axis)
         return worker_local(mixed + (v - sent.astype(v.dtype)), axis)

@@ -21,6 +21,7 @@ from bagua_jax._internal.replication import (
     is_simulated,
     worker_local,
 )
+from bagua_jax._internal.workarounds import rounding
 from bagua_jax._internal.worker_weights import is_one, times_weight
 from bagua_jax.primitives import _two_workers
 
@@ -166,7 +167,7 @@ def gather_rows(row: jax.Array, *, axis_name: str) -> jax.Array:
     n = axis_size(axis_name, "gather_rows")
     if row.size == 0:
         return jnp.zeros((n, *row.shape), row.dtype)
-    return all_gather(row, axis_name)
+    return all_gather(rounding.keep_rounding(row), axis_name)
 
 
 def bare_collective(

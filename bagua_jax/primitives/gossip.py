@@ -18,6 +18,7 @@ from bagua_jax._internal.replication import (
     worker_key,
     worker_local,
 )
+from bagua_jax._internal.workarounds import rounding
 from bagua_jax._internal.workarounds.fusion import compile_separately, no_fuse
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _mixing, collectives
@@ -124,7 +125,7 @@ def d_fp_s(
             mixed = mix(v, received, mixing, axis_name=axis)
         return worker_local(mixed, axis)
 
-    mixed = _mix_at_step(topology, step, mix_with, shard.value)
+    mixed = _mix_at_step(topology, step, mix_with, rounding.keep_rounding(shard.value))
     return worker_local(shard.gather(mixed.astype(x.dtype)), axis_name)
 
 

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax.compressors import Compressor
+from bagua_jax.compressors._sending import as_sent
 from bagua_jax.testing.base import chex, run_all
 
 __all__ = ["check_compressor"]
@@ -16,7 +17,7 @@ DRAWS = 400
 
 
 def _round_trip(compressor: Compressor, x: jax.Array, key: jax.Array) -> jax.Array:
-    payload, _ = compressor.compress(key, x, compressor.init(x))
+    payload, _ = as_sent(compressor, key, x, compressor.init(x))
     return compressor.decompress(payload, x)
 
 
@@ -75,7 +76,7 @@ def errors_are_as_stated(compressor: Compressor) -> None:
 
         def draw(x, keys=keys):
             def send(state, key):  # the state is carried from draw to draw
-                payload, state = compressor.compress(key, x, state)
+                payload, state = as_sent(compressor, key, x, state)
                 return state, compressor.decompress(payload, x)
 
             return jax.lax.scan(send, compressor.init(x), keys)[1]

@@ -13,6 +13,7 @@ from bagua_jax._internal import checks
 from bagua_jax._internal.extra_args import GradientFn, wrapped
 from bagua_jax._internal.replication import AxisName
 from bagua_jax._internal.warning import warn
+from bagua_jax._internal.workarounds import rounding
 from bagua_jax.training import guards
 
 __all__ = ["LossScaleState", "dynamic_loss_scale", "scale_gradient"]
@@ -157,7 +158,9 @@ def dynamic_loss_scale(
     def update_fn(updates, state, params=None, **extra_args):
         def unscale(g):
             dtype = jnp.promote_types(g.dtype, jnp.float32)
-            return g.astype(dtype) * (1 / state.scale).astype(dtype)
+            return rounding.keep_range(g).astype(dtype) * (1 / state.scale).astype(
+                dtype
+            )
 
         def unscaled(gradient_fn: GradientFn) -> GradientFn:
             def call(x):

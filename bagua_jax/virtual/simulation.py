@@ -10,6 +10,7 @@ from jax.flatten_util import ravel_pytree
 
 from bagua_jax import primitives
 from bagua_jax.compressors import Compressor
+from bagua_jax.compressors._sending import as_sent
 from bagua_jax.virtual.turns import Turns
 
 __all__ = ["Local", "Trained", "compressed", "simulate"]
@@ -250,7 +251,7 @@ def compressed(local: Local, compressor: Compressor, seed: int = 0) -> Local:
                 "compressors.minmax_uint8()."
             )
         key = jax.random.fold_in(jax.random.key(seed), worker)
-        payload, _ = compressor.compress(jax.random.fold_in(key, count), target, state)
+        payload, _ = as_sent(compressor, jax.random.fold_in(key, count), target, state)
         sent = compressor.decompress(payload, target)
         return unravel(sent), (own, unravel(target - sent))
 

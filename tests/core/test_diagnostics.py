@@ -340,3 +340,11 @@ def test_compression_error_is_one_for_a_vector_rounded_to_zero():
     """minmax_uint8 sends multiples of 1e-7/255, so it rounds 1e-24 to zero."""
     x = jnp.asarray([1e-24, -1e-24, 2e-24])
     np.testing.assert_allclose(compression_error(compressors.minmax_uint8(), x), 1.0)
+
+
+def test_the_jitted_error_of_a_cast_is_right_for_a_long_vector():
+    x = np.random.default_rng(0).standard_normal(40_000, np.float32)
+    lost = x.astype(jnp.bfloat16).astype(np.float32) - x
+    codec = compressors.cast("bfloat16")
+    found = jax.jit(lambda x: compression_error(codec, x))(x)
+    assert float(found) == pytest.approx(lost @ lost / (x @ x), rel=1e-3)

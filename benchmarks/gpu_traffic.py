@@ -152,8 +152,14 @@ def transform(
         workers=place.shape[0],
     )
     (run,) = catalog.resolve(config)
-    tx = catalog.transform(run, place.axis_name, layers=layers)
-    return tx, catalog.entry(name).own_params
+    # The runner's chain would leave out the work of a first update, which users have.
+    tx = catalog.relaxation(run, place.axis_name, layers=layers)
+    entry = catalog.entry(name)
+    if entry.placement == "gradient":
+        tx = optax.chain(tx, catalog.optimizer(run, layers))
+    elif entry.placement == "weight":
+        tx = optax.chain(catalog.optimizer(run, layers), tx)
+    return tx, entry.own_params
 
 
 def lower(

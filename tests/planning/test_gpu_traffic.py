@@ -3,7 +3,6 @@
 import importlib
 import json
 from pathlib import Path
-from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -12,6 +11,7 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import algorithms, planning
+from bagua_jax._internal import extra_args
 from bagua_jax.planning import Computation, Instruction, Schedule, compiling
 from bagua_jax.planning._kernels import Kernel, kernels, traffic
 from bagua_jax.planning._pricing import priced
@@ -218,9 +218,8 @@ def test_the_search_for_loaded_weights_costs_later_steps_no_traffic(
 ):
     """A user's own chain has that search, and the chain of a config has not."""
     monkeypatch.setattr(benchmark, "program", benchmark.program.__wrapped__)
-    without = benchmark.measure(row)
-    in_own_loop = mock.Mock(**{"starts_from_init.value": False})
-    monkeypatch.setattr("bagua_jax.algorithms._first_update.extra_args", in_own_loop)
+    with extra_args.starts_from_init(True):
+        without = benchmark.measure(row)
     assert benchmark.measure(row) == without | {"kernels": without["kernels"] + 1}
 
 
@@ -230,6 +229,7 @@ SIZES = [  # row, model, workers; most kernels, and temporary bytes per paramete
     (MEAN("topk(0.01)"), "deep", 512, 500, 14),
     ("demo", "deep", 512, 700, 14),
     ("low_precision_decentralized", "deep", 64, 350, 14),
+    ("low_precision_decentralized", "gpt2", 8, 700, 9.5),  # and its first update
 ]
 
 

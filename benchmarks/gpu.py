@@ -1,8 +1,10 @@
 """Correctness and speed of this package on one GPU, in at most twelve minutes.
 
-``python -m benchmarks.gpu`` has six parts, each in a separate process, so that a
+``python -m benchmarks.gpu`` has seven parts, each in a separate process, so that a
 crash, an out-of-memory error or a hang ends only one of them:
 
+- **results**: does the GPU keep our roundings to 16 bits, and the precision of convex
+  problems? Its compiler would drop both by default.
 - **contracts**: do simulated workers give the same numbers on the GPU and the CPU?
   Every algorithm takes steps on both, from one state.
 - **codecs**: how fast are the compressors compared with a copy of their vector?
@@ -12,7 +14,7 @@ crash, an out-of-memory error or a hang ends only one of them:
 - **convolutions**: are the grouped convolutions of simulated workers slower than loops?
 - **sorts**: how long do the sorts of top-k take, against other ways to select?
 
-A seventh part needs several GPUs and up to 40 minutes, and runs only if it is named:
+An eighth part needs several GPUs and up to 40 minutes, and runs only if it is named:
 
 - **steps**: how long do the steps of ``benchmarks.hiding`` take, and what is predicted?
   On a cluster: ``srun python -m benchmarks.gpu --parts steps --gpus 32 --network ib400
@@ -55,7 +57,7 @@ from bagua_jax.experiments.runs._processes.machine import keep_freed_memory, pro
 from bagua_jax.experiments.tasks.gpt import GPT, GPT_1B, recomputed
 from bagua_jax.testing import Case
 from bagua_jax.testing import algorithms as checks
-from benchmarks import gpu_choices
+from benchmarks import gpu_choices, gpu_results
 from benchmarks.codecs import CODECS
 from benchmarks.hiding import measured
 from benchmarks.hiding import model as hiding
@@ -161,6 +163,19 @@ def tried(name: str, measure: Callable[..., dict], *args: Any) -> dict[str, Any]
 
 
 # --- simulated workers, on this device and on the CPU ---------------------------------
+
+
+def results(size: Size) -> Iterator[dict[str, Any]]:
+    """Run each case of ``benchmarks.gpu_results`` on this device and on the CPU."""
+    for name, case in (gpu_results.ROUNDINGS | gpu_results.PRODUCTS).items():
+        yield tried(name, _distance_to_cpu, {name: case})
+
+
+def _distance_to_cpu(cases: Mapping[str, gpu_results.Case]) -> dict[str, float]:
+    workers = Workers.simulate(gpu_results.WORKERS)
+    with jax.default_device(jax.devices("cpu")[0]):
+        expected = gpu_results.run(cases, workers)
+    return {"apart": gpu_results.distance(expected, gpu_results.run(cases, workers))}
 
 
 def contracts(size: Size) -> Iterator[dict[str, Any]]:
@@ -482,6 +497,14 @@ def start(part: str, size: str | None, minutes: float, *flags: str) -> dict[str,
 Lines = list[tuple[str, ...]]
 
 
+def _results(rows: list[dict], parts: Mapping) -> tuple[Lines, str]:
+    lines: Lines = [("case", "relative distance to the CPU")]
+    lines += [(row["name"], f"{row['apart']:.1e}") for row in rows]
+    limit = gpu_results.TOLERANCE
+    wrong = [row["name"] for row in rows if not row["apart"] < limit]
+    return lines, f"Wrong by more than {limit:g}: {', '.join(wrong) or 'none'}."
+
+
 def _contracts(rows: list[dict], parts: Mapping) -> tuple[Lines, str]:
     lines: Lines = [("contract", "differing", "first in", "apart", "tolerance")]
     for row in rows:
@@ -604,12 +627,13 @@ class Part(NamedTuple):
 
 
 PARTS = {
+    "results": Part(results, _results, 0.07),
     "contracts": Part(contracts, _contracts, 0.24),
     "codecs": Part(codecs, _codecs, 0.13),
     "updates": Part(updates, _updates, 0.19),
     "predictions": Part(predictions, _predictions, 0.11),
-    "convolutions": Part(convolutions, _ways, 0.2),
-    "sorts": Part(sorts, _ways, 0.13),
+    "convolutions": Part(convolutions, _ways, 0.16),
+    "sorts": Part(sorts, _ways, 0.1),
     "steps": Part(steps, _steps, 40 / 12),
 }
 

@@ -1,0 +1,81 @@
+"""The steps of every shipped config compile for one H100, down to machine code."""
+
+import dataclasses
+import functools
+
+import numpy as np
+import pytest
+
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments.config import _files, catalog
+from bagua_jax.experiments.runs import _federated
+from bagua_jax.experiments.runs._federated.epochs import Epochs
+from bagua_jax.experiments.runs._training import devices, float64, program, stepping
+from bagua_jax.training._per_worker import convolutions
+
+pytestmark = pytest.mark.plan
+CONFIGS = {path.stem: _files.load(path) for path in _files.shipped().values()}
+RUNS = [(name, k) for name, x in CONFIGS.items() for k in range(len(x.algorithms))]
+IMAGES = {
+    "/usr/share/datasets/fashion-mnist": (28, 28),
+    "~/data/cifar-10-batches-py": (32, 32, 3),
+}
+
+
+def with_local_data(task: str, folder) -> str:
+    """Replace data that are not shipped by random ones of the same shapes."""
+    rng = np.random.default_rng(0)
+    for path, shape in IMAGES.items():
+        if path in task:
+            x, y = rng.integers(0, 256, (2000, *shape), np.uint8), np.arange(2000) % 10
+            np.savez(folder / "a.npz", x_train=x, y_train=y, x_test=x, y_test=y)
+            return task.replace(path, str(folder / "a.npz"))
+    (folder / "a.txt").write_bytes(rng.integers(32, 127, 400_000, np.uint8).tobytes())
+    return task.replace("text=corpus", f"text={folder / 'a.txt'}")
+
+
+def lowered_steps(run, patch) -> list:
+    """Prepare a run as the runner's loop does, and collect the programs of its step."""
+    found, compile_round = {}, Epochs._compile
+
+    def record(function, *args):
+        found.setdefault(function, function.lower(*args))
+        return function(*args)
+
+    def record_round(epochs, server):
+        for name in "_begin", "_local_step", "_hand_over", "_end":
+            setattr(epochs, name, functools.partial(record, getattr(epochs, name)))
+        compile_round(epochs, server)
+
+    patch.setattr(Epochs, "_compile", record_round)
+    patch.setattr(stepping, "compile_once", lambda x, **_: found.update(step=x))
+    patch.setattr(convolutions, "looped", lambda fn, n: fn)  # as on a GPU
+    task, data = tasks.with_data(run.task, run.seed, run.workers)
+    sources = [stepping.source_of(run, task, data)]
+    server = _federated.server_of(run, task, sources)
+    workers, roles = devices.make_workers(run), server and server.cohorts
+    built = program.build(run, task, workers, None, roles=roles, counts=False)
+    if server:
+        server.compile(built)
+    else:
+        stepping.choose(built, sources)
+    return [*found.values()]
+
+
+@pytest.mark.release_except("paper-0")
+@pytest.mark.filterwarnings("ignore::UserWarning")  # some runs are meant to diverge
+@pytest.mark.parametrize(("name", "k"), RUNS)
+def test_a_shipped_run_compiles(h100s, monkeypatch, tmp_path, name, k):
+    from replay import compile_for_one_gpu
+
+    config = dataclasses.replace(
+        CONFIGS[name],
+        task=with_local_data(CONFIGS[name].task, tmp_path),
+        algorithms=CONFIGS[name].algorithms[k : k + 1],
+        where="simulate",
+        claims=(),
+    )
+    (run,) = catalog.resolve(config)
+    with float64.if_asked(run):
+        compiled = [*map(compile_for_one_gpu, lowered_steps(run, monkeypatch))]
+    assert any("fusion(" in x.hlo for x in compiled)

@@ -415,6 +415,23 @@ def hashed(seed: jax.Array, number: jax.Array) -> jax.Array:
     return _mix_bits(_mix_bits(number + seed[0]) ^ seed[1])
 
 
+def _sum_of_words(x: jax.Array) -> jax.Array:
+    """Return the sum of an array of uint32, modulo 2^32.
+
+    It adds the upper and the lower halves, because XLA's CPU compiler writes the terms
+    of a single sum to memory, but not those of a pair.
+    """
+    zeros = np.uint32(0), np.uint32(0)
+    high, low = lax.reduce(
+        (x >> 16, x & 0xFFFF), zeros, _add_add_reducer, range(x.ndim)
+    )
+    return (high << 16) + low
+
+
+def _add_add_reducer(a, b):
+    return a[0] + b[0], a[1] + b[1]
+
+
 def _mix_bits(x: jax.Array) -> jax.Array:
     """Mix the bits of a word: a bijection of uint32."""
     for shift, factor in ((16, 0x21F0AAAD), (15, 0xD35A2D97)):

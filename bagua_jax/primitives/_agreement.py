@@ -5,7 +5,6 @@ from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax import lax
 
 from bagua_jax import branches
@@ -31,14 +30,7 @@ def checksum(x: jax.Array) -> jax.Array:
     bits = jnp.atleast_1d(x).view(f"uint{min(32, 8 * x.dtype.itemsize)}")
     places = jnp.arange(bits.size, dtype=jnp.uint32).reshape(bits.shape)
     mixed = numerics.hashed(jnp.stack([0 * places, places]), bits.astype(jnp.uint32))
-    # XLA's CPU compiler writes the terms of a single sum to memory, but not of a pair.
-    halves = mixed >> 16, mixed & 0xFFFF
-    high, low = lax.reduce(halves, (np.uint32(0),) * 2, _add_pairs, range(bits.ndim))
-    return (high << 16) + low
-
-
-def _add_pairs(a: Sequence[jax.Array], b: Sequence[jax.Array]) -> tuple[jax.Array, ...]:
-    return a[0] + b[0], a[1] + b[1]
+    return numerics._sum_of_words(mixed)
 
 
 def are_equal(arrays: Sequence[jax.Array], axis_name: AxisName) -> list[jax.Array]:

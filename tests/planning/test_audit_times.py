@@ -72,7 +72,8 @@ def test_on_a_slow_link_the_report_advises_the_change_up_to_a_speed(
     last = text.splitlines()[-1]
     assert last.startswith(f"The new step is predicted to be {times.gain:.2f} times")
     assert "below about" in last and "PREDICTION" in text and "along 'node'" in text
-    assert compiled_gain(times.pays_below) == pytest.approx(1.05, abs=0.005)
+    # The speeds that the search tries are 2.3 % apart.
+    assert compiled_gain(times.pays_below) == pytest.approx(1.05, abs=0.01)
 
 
 @pytest.mark.release

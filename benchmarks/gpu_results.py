@@ -49,8 +49,8 @@ def own(dtype: str, wire: str) -> Compressor:
 OWN = own("bfloat16", "bfloat16")
 
 
-def round_trip(x: jax.Array) -> jax.Array:
-    return CAST.decompress(CAST.compress(None, x, ())[0], x)
+def round_trip(compressor: Compressor, x: jax.Array) -> jax.Array:
+    return compressor.decompress(compressor.compress(None, x, ())[0], x)
 
 
 def with_feedback(compressor: Compressor, x: jax.Array) -> Any:
@@ -91,7 +91,8 @@ def skipped_steps(guard: Callable[..., Any], x: jax.Array) -> jax.Array:
 
 
 ROUNDINGS: dict[str, Case] = {
-    "cast": round_trip,
+    "cast to bfloat16": partial(round_trip, CAST),
+    "cast to float16": partial(round_trip, compressors.cast("float16")),
     "cast with feedback": partial(with_feedback, CAST),
     "own bfloat16": partial(with_feedback, OWN),
     "own float16": partial(with_feedback, own("float16", "float16")),

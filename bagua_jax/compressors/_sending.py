@@ -9,6 +9,14 @@ from bagua_jax._internal.workarounds import rounding
 from bagua_jax.compressors.base import Compressor, Payload
 
 
+def bfloat16_bits(
+    key: jax.Array | None, x: jax.Array, state: Any
+) -> tuple[jax.Array, Any]:
+    """The ``compress`` of ``cast("bfloat16")``, which needs no barrier after it."""
+    del key
+    return jax.lax.bitcast_convert_type(rounding.to_bfloat16(x), jnp.uint16), state
+
+
 def as_sent(
     compressor: Compressor, key: jax.Array | None, x: jax.Array, state: Any = ()
 ) -> tuple[Payload, Any]:
@@ -27,4 +35,6 @@ def as_sent(
         return rounding.keep_bits(leaf) if may_be_cast else leaf
 
     payload, state = compressor.compress(key, x, state)
+    if compressor.compress is bfloat16_bits:
+        return payload, state
     return jax.tree.map(kept, payload), state

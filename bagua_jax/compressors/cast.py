@@ -8,6 +8,7 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from bagua_jax._internal.workarounds import rounding
+from bagua_jax.compressors._sending import bfloat16_bits
 from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
 
 __all__ = ["cast"]
@@ -95,4 +96,5 @@ def cast(dtype: DTypeLike) -> Compressor:
         assumes="magnitudes in the format's normal range",
         range=(float(info.smallest_subnormal), float(info.max)),
     )
-    return Compressor(stateless, compress, decompress, facts)
+    encode = bfloat16_bits if target == jnp.bfloat16 else compress
+    return Compressor(stateless, encode, decompress, facts)

@@ -187,6 +187,7 @@ BOUNDS = [  # row, model, workers; least and most bytes per parameter; most kern
     (MEAN("blockwise(8)"), "leaf", 8, 40, 58, 30),
     (MEAN("blockwise(8, keep_zero=true)"), "leaf", 8, 40, 59, 30),
     (MEAN("blockwise(8), memory={owners: 8}"), "leaf", 8, 40, 53, 30),
+    (MEAN("cast(bfloat16)"), "leaf", 8, 40, 49, 12),
     (MEAN("mxfp8"), "leaf", 8, 40, 59, 25),
     ("powersgd(rank=4)", "1b", 8, 48, 58, 130),
     (MEAN("topk(0.01)"), "100m", 8, 41, 55, 354),

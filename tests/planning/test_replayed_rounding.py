@@ -25,7 +25,9 @@ VECTORS = np.random.default_rng(0).standard_normal((4, 72, 64), np.float32)
 @contextlib.contextmanager
 def without_barriers():
     jax.clear_caches()
-    with mock.patch.object(rounding, "keep_apart", lambda x: x):
+    with mock.patch.multiple(
+        rounding, keep_apart=lambda x: x, to_bfloat16=lambda x: x.astype(jnp.bfloat16)
+    ):
         yield
     jax.clear_caches()
 
@@ -43,6 +45,13 @@ def test_roundings_are_those_of_the_cpu(h100s, place):
 def test_each_case_is_wrong_without_its_barrier(h100s):
     with without_barriers():
         assert wrong_cases(h100s, ROUNDINGS, Workers.simulate(4)) == set(ROUNDINGS)
+
+
+def test_a_cast_has_the_cpus_values_at_ties_and_at_the_ends_of_its_range(h100s):
+    upper = np.arange(2**16, dtype=np.uint32)[:, None] << 16
+    x = (upper | np.uint32([0, 1, 0x7FFF, 0x8000, 0x8001, 0xFFFF])).view(np.float32)
+    round_trip = jax.jit(ROUNDINGS["cast to bfloat16"])
+    np.testing.assert_array_equal(*h100s.both(round_trip, x))
 
 
 def test_the_flag_of_the_manual_keeps_a_cast_of_any_spelling(h100s):

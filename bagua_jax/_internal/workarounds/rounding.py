@@ -7,6 +7,7 @@ rounded message to be exact, and a guard would test a value from before its over
 
 import jax
 import jax.numpy as jnp
+from jax import lax
 from jax.core import Tracer
 
 from bagua_jax._internal.workarounds.fusion import keep_apart
@@ -21,6 +22,20 @@ def keep_rounding(x: jax.Array) -> jax.Array:
     """Keep the cast that made x, if it is a float of fewer than 32 bits."""
     is_narrow = jnp.issubdtype(x.dtype, jnp.floating) and x.dtype.itemsize < 4
     return keep_bits(x) if is_narrow else x
+
+
+def to_bfloat16(x: jax.Array) -> jax.Array:
+    """Cast to bfloat16, and keep that cast.
+
+    A barrier lets error feedback read its inputs twice. XLA never removes a
+    ``reduce_precision``, which equals the cast between formats of the same exponents.
+    """
+    if x.dtype != jnp.float32 or not isinstance(x, Tracer):
+        return keep_bits(x.astype(jnp.bfloat16))
+    rounded = lax.platform_dependent(
+        x, cpu=lambda x: x, default=lambda x: lax.reduce_precision(x, 8, 7)
+    )
+    return rounded.astype(jnp.bfloat16)
 
 
 def keep_range(x: jax.Array) -> jax.Array:

@@ -108,6 +108,23 @@ def test_faults_that_show_in_the_files_of_a_run(tmp_path, file, touched, untouch
         assert len(said) == count
 
 
+@pytest.mark.parametrize(
+    ("task", "compressor", "words"),
+    [("digits", "cast(bfloat16)", "a cast"), ("libsvm(l2=1)", "topk", "TF32")],
+)
+def test_faults_of_gpus_name_only_their_runs(tmp_path, task, compressor, words):
+    algorithm = AlgorithmConfig("ef21", arguments={"compressor": compressor})
+    run = Run(experiment="a", task=task, algorithm=algorithm)
+    for minor, kind, count in (10, "cpu", 0), (11, "H100", 0), (10, "H100", 1):
+        folder = tmp_path / f"{kind}{minor}"
+        folder.mkdir()
+        facts = {"versions": {"bagua-jax": f"0.{minor}.0"}, "devices": [kind]}
+        (folder / "environment.json").write_text(json.dumps(facts))
+        with warnings.catch_warnings(record=True, action="always") as said:
+            corrections.warn_if_outdated(run, folder)
+        assert [words in str(x.message) for x in said] == [True] * count
+
+
 def test_an_ordinary_run_of_any_version_is_not_named(tmp_path):
     for minor in range(1, 11):
         assert not warnings_of(tmp_path, f"0.{minor}.0", "diloco", {"local_steps": 2})

@@ -80,6 +80,28 @@ def _order(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)]
 
 
+# --- 0.11 ---
+
+
+@_corrected(
+    "0.11", "a cast on accelerators, whose compiler could leave out its rounding"
+)
+def _dropped_cast(run: Run) -> bool:
+    if not _is_on_accelerators(run):
+        return False
+    has_cast = re.search(r"\bcast\b", str(run.algorithm.arguments))
+    return bool(has_cast) or _may_use("cast(", run) or _may_use("float16", run)
+
+
+@_corrected(
+    "0.11", "a convex task on accelerators. In a sweep it could stall at TF32's floor"
+)
+def _rounded_products(run: Run) -> bool:
+    names = "libsvm", "logistic", "breast_cancer", "adult"
+    is_convex = _task_name(run) in names or "layers=0" in run.task
+    return is_convex and run.compute == "float32" and _is_on_accelerators(run)
+
+
 # --- 0.10 ---
 
 
@@ -420,6 +442,11 @@ def _has_islands(run: Run) -> bool:
 
 def _is_on_cpus(run: Run) -> bool:
     return "cpu" in integrity.glance(run.folder / "environment.json").get("devices", ())
+
+
+def _is_on_accelerators(run: Run) -> bool:
+    kinds = integrity.glance(run.folder / "environment.json").get("devices", ())
+    return any(kind != "cpu" for kind in kinds)
 
 
 def _worlds(run: Run) -> list[dict[str, Any]]:

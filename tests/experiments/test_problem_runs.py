@@ -54,7 +54,10 @@ def test_a_run_has_the_problems_rows_start_and_loss(lab, name):
     weight = 1
     problem = theory.from_loss(loss, {"a": 1.0, "b": 1.0}, (A, Y))
     weight = 5
-    ours = {"name": partial(local_sgd, local_steps=3), "label": "FedAvg"}
+    ours = {
+        "name": partial(local_sgd, local_steps=3, axis_name="data"),
+        "label": "FedAvg",
+    }
     run, *_ = train(lab, problem, [ours], **FIELDS[name])
     x = fedavg_by_hand([0.1] * 6, 3)
     gap = squares(x, (A, Y)) - squares(BEST, (A, Y))

@@ -62,8 +62,10 @@ class Writer:
                 return value
             case os.PathLike():
                 return os.fspath(value)
-            case {"name": functools.partial() as call} if _is_of_algorithm(call):
-                function, fields = unbound(call, value)
+            case {"name": functools.partial() as call, **rest} if _is_of_algorithm(
+                call
+            ):
+                function, fields = _without_axis(call, rest)
                 return self.write(fields | {"name": function})
             case Mapping():
                 return {key: self.write(part) for key, part in value.items()}
@@ -85,7 +87,7 @@ class Writer:
                     "bytegrad, 'block': 128}]."
                 )
             case functools.partial() if _is_of_algorithm(value):
-                function, arguments = unbound(value, {})
+                function, arguments = _without_axis(value, {})
                 return with_arguments(self.write(function), self.write(arguments))
             case functools.partial(args=()) if _is_a_call(value):
                 arguments = self.write(value.keywords)
@@ -108,6 +110,16 @@ class Writer:
 
 def _is_of_algorithm(partial: functools.partial) -> bool:
     return unbound(partial, {})[0] is not partial
+
+
+def _without_axis(
+    partial: functools.partial, fields: Mapping[Any, Any]
+) -> tuple[Any, dict[str, Any]]:
+    """Split a partial. The runner names the axis itself, and refuses a hierarchy."""
+    function, arguments = unbound(partial, fields)
+    if isinstance(arguments.get("axis_name"), str):
+        del arguments["axis_name"]
+    return function, arguments
 
 
 def _is_a_call(partial: functools.partial) -> bool:

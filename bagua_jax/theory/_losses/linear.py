@@ -164,7 +164,7 @@ def _require_sums(
     def expected(vector: np.ndarray) -> np.ndarray:
         return batched(each.times(vector)).mean(1)
 
-    batches = [*map(batched, data)]
+    batches = [batched(np.asarray(a)) for a in data]
     is_expanded = bool(near.miss)
     if miss := _miss(loss, batches, expected, each.largest(), near.point, is_expanded):
         raise NoPredictionError(

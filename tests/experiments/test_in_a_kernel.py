@@ -21,7 +21,7 @@ print([
 ])
 """
 LOSSES = "print([run.summary['eval/loss'] for run in runs])"
-BYTES = "print(table['bytes'].max())"
+BYTES = "print(experiments.frame(runs[-1:])['bytes'].max())"
 INTERRUPT = """
 import contextlib
 
@@ -54,30 +54,37 @@ def execute(cells: dict[str, str], folder: Path) -> dict[str, list]:
 
 def test_the_tutorial_with_its_edit(tmp_path):
     blocks = re.findall(r"```python\n(.*?)```", PAGE, re.S)
-    model, method, sweep, plot, predict = blocks
+    model, method, theory, sweep, plot, predict = blocks
     cells = {
         "model": model,
         "method": method,
+        "theory": theory,  # it imports threadpoolctl, which sets a variable
         "settings": SETTINGS,
         "sweep": sweep,
         "losses": LOSSES,
-        "edit": method.replace("0.001", "0.1"),
+        "plot": plot,
+        "predict": predict,
+        "edit": method.replace("return mean", "return mean / 100"),
         "second sweep": sweep,
         "later losses": LOSSES,
         "interrupt": INTERRUPT,
         "later settings": SETTINGS,
-        "plot": plot,
         "bytes": BYTES,
-        "predict": predict,
         "command": COMMAND,
     }
     outputs = execute(cells, tmp_path)
     text = {k: "".join(x.get("text", "") for x in outputs[k]) for k in outputs}
 
     before, after = (ast.literal_eval(text[x]) for x in ("losses", "later losses"))
-    assert after[:2] == before[:2] and max(after[2:]) < min(before[2:])
-    assert f"```text\n{text['predict']}```" in PAGE
-    assert float(text["bytes"]) == 100 * (2 * 3 / 4) * 4 * (3 * 32 + 33 * 2)
+    assert after[9:] == before[9:] and min(after[:9]) > max(before[:9])
+    for name in "theory", "predict":
+        printed = (x.text for x in outputs[name] if x.name == "stdout")
+        assert f"```text\n{''.join(printed)}```" in PAGE
+    assert "near the optimum" in text["theory"]
+    assert float(text["bytes"]) == 300 * (2 * 3 / 4) * 4 * 8
+    for bits in re.findall(r"[\d.]+ kbit", PAGE):
+        assert bits in text["plot"]
+    assert "ours" in (tmp_path / "bits.tex").read_text("utf-8")
     assert any("image/png" in x.get("data", {}) for x in outputs["plot"])
     assert text["later settings"].split(", ") == text["settings"].split(", ")
     assert "continues after step" in text["interrupt"]

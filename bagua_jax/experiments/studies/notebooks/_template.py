@@ -15,7 +15,7 @@ import numpy as np
 import optax
 
 from bagua_jax import theory
-from bagua_jax.experiments.studies.measure import AXIS, average, simulate
+from bagua_jax.experiments.studies.measure import AXIS, average
 from bagua_jax.theory import problems
 
 n, steps, rate, sigma = 16, 60, 0.2, 1.0
@@ -55,23 +55,23 @@ table = theory.breast_cancer()
 order = np.arange(len(table.labels) // n * n).reshape(n, -1)  # [worker, sample]
 shards = table.features[order, : len(curvatures)], table.labels[order]
 on_table = theory.from_loss(squares, np.zeros(len(curvatures)), shards, batch_size=2)
-path = theory.trajectory(algorithms[-1], on_table, steps=steps, learning_rate=rate)
-x = simulate(algorithms[-1], problem=on_table, steps=steps, knobs=(rate,), replicas=200)
+run = {"steps": steps, "learning_rate": rate}
+path = theory.trajectory(algorithms[-1], on_table, **run)
+x = theory.simulate(algorithms[-1], on_table, replicas=200, **run)
 value, error = average(((x[:, path.steps[-1]] - on_table.optimum) ** 2).sum(2).mean(1))
 print(f"table: predicted {path.total[-1]:.3g}, measured {value:.3g} ± {error:.1g}")
 
 # %% [markdown]
 # **Measurement on the quadratic.** One program simulates 200 independent runs
 # (replicas) of all workers. From them we estimate the mean squared distance to the
-# optimum, and its standard error. `simulate` returns the models as
+# optimum, and its standard error. `theory.simulate` returns the models as
 # [replica, step, worker, dimension].
 
 # %%
-runs = {"steps": steps, "start": given["start"], "knobs": (rate,), "replicas": 200}
 for algorithm in algorithms:
     name = getattr(algorithm, "__name__", algorithm)
     path = theory.trajectory(algorithm, problem, steps=steps, **given)
-    x = simulate(algorithm, problem=problem, **runs)
+    x = theory.simulate(algorithm, problem, steps=steps, replicas=200, **given)
     distance = average(((x - problem.optimum) ** 2).sum(3).mean(2))
     (line,) = plt.semilogy(path.steps, path.total)
     look = {"fmt": ".", "color": line.get_color(), "label": name}

@@ -12,6 +12,7 @@ FORMATS = {
     "b9aecef4": 4,
     "bf07944a": 5,
     "e14fe731": 5,
+    "f5637f55": 6,
 }
 """The file format of each release, the oldest first."""
 

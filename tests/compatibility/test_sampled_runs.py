@@ -63,7 +63,9 @@ def interrupt(name: str, stop: int) -> None:
 
 
 @pytest.mark.release_except(f"batch_norm_gradients-{LAST_RELEASE}")
-@pytest.mark.parametrize("run", ["b9aecef4", "bf07944a", "e14fe731"], indirect=True)
+@pytest.mark.parametrize(
+    "run", ["b9aecef4", "bf07944a", "e14fe731", "f5637f55"], indirect=True
+)
 @pytest.mark.parametrize("name", RUNS | RUNS_SINCE_0_7)
 def test_an_interrupted_run_of_0_7_continues(run, name):
     train_then, test_then = curves(name)

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from flax import linen as nn
 from flax import nnx
+from releases import LAST_RELEASE
 
 from bagua_jax import experiments
 from bagua_jax.experiments import tasks
@@ -189,7 +190,7 @@ def test_the_file_of_a_table_predicts_from_its_cells(label, lab):
 @pytest.mark.parametrize(
     "archive",
     [
-        path if path.parent.name == "e14fe731" else at_release(path)
+        path if path.parent.name == LAST_RELEASE else at_release(path)
         for name in ("runs", "sampled", "meanings")
         for path in sorted(RELEASES.glob(f"*/{name}.tar.xz"))
     ],

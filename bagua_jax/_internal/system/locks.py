@@ -2,6 +2,8 @@
 
 import errno
 import struct
+import sys
+import time
 from typing import IO, Any
 
 from bagua_jax._internal import warning
@@ -12,7 +14,7 @@ _warned: set[str] = set()
 def lock(file: IO[Any], *, wait: bool, risk: str | None = None) -> bool:
     """Lock an open file against other processes, until it is closed.
 
-    Windows has no ``fcntl``, and some mounts of Lustre and NFS have no ``flock``.
+    Some mounts of Lustre and NFS have no ``flock``.
 
     Args:
         file: open for writing.
@@ -27,6 +29,9 @@ def lock(file: IO[Any], *, wait: bool, risk: str | None = None) -> bool:
         BlockingIOError: if another process holds the lock, and ``wait`` is false.
     """
     try:
+        if sys.platform == "win32":
+            _lock_on_windows(file, wait=wait)
+            return True
         import fcntl
 
         fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
@@ -45,6 +50,21 @@ def lock(file: IO[Any], *, wait: bool, risk: str | None = None) -> bool:
         if not _lock_bytes(file, wait=wait):
             raise BlockingIOError(errno.EAGAIN, "another host has the lock", file.name)
     return True
+
+
+def _lock_on_windows(file: IO[Any], *, wait: bool) -> None:
+    assert sys.platform == "win32"
+    import msvcrt
+
+    while True:
+        try:
+            return msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
+        except PermissionError as error:
+            if not wait:
+                raise BlockingIOError(
+                    errno.EAGAIN, "it is locked", file.name
+                ) from error
+        time.sleep(0.1)
 
 
 def _lock_bytes(file: IO[Any], *, wait: bool) -> bool:

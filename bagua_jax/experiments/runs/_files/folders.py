@@ -41,7 +41,7 @@ from bagua_jax._internal.system import durable, locks, nfs, redaction, stopping
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import Run, _arguments, _hashing
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
-from bagua_jax.experiments.runs._files import corrections, integrity
+from bagua_jax.experiments.runs._files import corrections, integrity, moving
 from bagua_jax.experiments.runs._files.integrity import (
     CONFIG,
     COPIES,
@@ -83,7 +83,6 @@ __all__ = [
 REPLACED = "replaced"
 """Subfolder of an experiment for runs that `--overwrite` started again."""
 
-_LOCK_FILE = ".lock"
 _STAMP_REGEX = re.compile(
     r"# bagua-jax (\S+), format (\d+), run (\w+)\r?$", re.MULTILINE
 )
@@ -423,12 +422,12 @@ def as_begun(task: "Task", folder: Path) -> "Task":
 
 def _move_aside(folder: Path) -> Path | None:
     """Move the contents of a locked folder to ``replaced``, without the lock file."""
-    if not any(path.name != _LOCK_FILE for path in folder.iterdir()):
+    if not any(path.name != moving.LOCK_FILE for path in folder.iterdir()):
         return None
     aside = put_aside(folder)
     durable.make_folders(folder)
-    if (aside / _LOCK_FILE).exists():
-        (aside / _LOCK_FILE).rename(folder / _LOCK_FILE)
+    if (aside / moving.LOCK_FILE).exists():
+        (aside / moving.LOCK_FILE).rename(folder / moving.LOCK_FILE)
     return aside
 
 
@@ -441,7 +440,7 @@ def put_aside(path: Path) -> Path:
     number = 1
     while (aside := top / f"{path.stem}-{number}{path.suffix}").exists():
         number += 1
-    durable.replace(path, aside)
+    moving.move(path, aside)
     durable.sync(path.parent)
     return aside
 
@@ -457,7 +456,7 @@ def locked(folder: Path) -> Iterator[None]:
     """
     nfs.refresh(folder)
     durable.make_folders(folder)
-    with open(folder / _LOCK_FILE, "w") as file:
+    with open(folder / moving.LOCK_FILE, "w") as file:
         try:
             risk = "Do not start the same run twice at the same time."
             locks.lock(file, wait=False, risk=risk)

@@ -117,7 +117,9 @@ def test_the_gap_and_the_constants_are_those_of_the_objective(load, shape, scale
     task = load(text(x, y), f"l2={l2}")
     strength = 1 / (l2 * len(y)) if l2 else np.inf
     options = {"fit_intercept": False, "solver": "newton-cholesky", "tol": 1e-12}
-    best = LogisticRegression(C=strength, **options).fit(x, y).coef_[0]
+    has_alpha = "alpha" in LogisticRegression().get_params()  # since version 1.10
+    options |= {"alpha": 1 / strength} if has_alpha else {"C": strength}
+    best = LogisticRegression(**options).fit(x, y).coef_[0]
     data = task.data(0, 7)
     assert len(data.labels) % 7 == 0
     assert np.abs(gradient(data.test["optimum"], x, y, l2) / scale).max() < 1e-14

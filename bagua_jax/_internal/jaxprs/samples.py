@@ -45,7 +45,8 @@ def dependence(fn: Callable[[Any], Any], batch: Any, size: int) -> str:
 
     def trace(count: int) -> forms.Body:
         def resized(x):
-            return jax.ShapeDtypeStruct((count, *x.shape[1:]), x.dtype)
+            dtype = jax.dtypes.canonicalize_dtype(x.dtype, allow_extended_dtype=True)
+            return jax.ShapeDtypeStruct((count, *x.shape[1:]), dtype)
 
         return without_dead_code(jax.make_jaxpr(fn)(jax.tree.map(resized, batch)))
 

@@ -9,6 +9,7 @@ import importlib.metadata
 import json
 import math
 import os
+import platform
 import re
 import subprocess
 import sys
@@ -382,6 +383,11 @@ def _versions(cluster: Cluster) -> dict[str, str]:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
             found[name] = importlib.metadata.version(name)
     if not found.keys() & {*_PLUGINS[cluster.platform]}:
+        if platform.system() != "Linux":
+            raise MissingCompiler(
+                "planning.compile: the compilers for GPUs and TPUs exist only for "
+                "Linux and WSL. `bagua-jax what-if` predicts times without them."
+            )
         raise MissingCompiler(
             f"planning.compile: compiling for {cluster.text} needs "
             f"{_PLUGINS[cluster.platform][0]}, which is not installed (no GPU or TPU "

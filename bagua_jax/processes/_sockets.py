@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, Any
 from urllib.parse import urlsplit
 
-from bagua_jax._internal.system import extras, locks
+from bagua_jax._internal.system import extras, locks, windows
 from bagua_jax.processes import addresses
 from bagua_jax.processes._connection_limit import PROOF_S, Door
 
@@ -125,6 +125,7 @@ class Server:
         most: int = 16,
         caller: str = "PairGossip",
     ):
+        windows.refuse(caller)
         zmq = require_zmq(caller)
         from zmq.auth.thread import ThreadAuthenticator
 

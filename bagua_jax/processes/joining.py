@@ -7,7 +7,7 @@ from typing import Any
 import jax
 
 from bagua_jax._internal import warning
-from bagua_jax._internal.system import stopping
+from bagua_jax._internal.system import stopping, windows
 from bagua_jax._internal.workarounds import loaded_programs
 from bagua_jax.processes import (
     _leaving,
@@ -126,6 +126,8 @@ def start(
     """
     global _heartbeat_seconds
     place = launchers.find()
+    if place is None or place.process.count > 1:
+        windows.refuse("processes.start: training in several processes")
     if place is None:
         raise ValueError(
             "processes.start: no environment variables of a launcher were found. Start "

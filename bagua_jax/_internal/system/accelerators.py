@@ -48,6 +48,31 @@ def has_gpu_plugin() -> bool:
     return any("cuda" in each.name or "rocm" in each.name for each in found)
 
 
+def stale_gpu_plugins() -> list[str]:
+    """Describe each CUDA plugin that JAX rejects for its version, with the cure.
+
+    pip leaves one behind when it upgrades jaxlib without an extra for CUDA.
+    """
+    needed = _release_of("jaxlib")
+    faults = []
+    for cuda in ("cuda12", "cuda13"):
+        installed = _release_of(f"jax-{cuda}-plugin")
+        if installed and installed != needed:
+            faults.append(
+                f"JAX cannot use GPUs through jax-{cuda}-plugin {installed}, because "
+                f'jaxlib is {needed}. Run pip install "jax[{cuda}]=={needed}", and '
+                "restart your notebook's kernel."
+            )
+    return faults
+
+
+def _release_of(package: str) -> str | None:
+    try:
+        return ".".join(metadata.version(package).split("+")[0].split(".")[:3])
+    except metadata.PackageNotFoundError:
+        return None
+
+
 def visible_gpus() -> int | None:
     """Return the number of GPUs that this process may use; ``None`` if unknown.
 

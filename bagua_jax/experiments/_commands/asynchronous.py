@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
-from bagua_jax._internal.system import durable
+from bagua_jax._internal.system import durable, windows
 from bagua_jax._internal.system.children import free_addresses
 from bagua_jax.experiments._commands import base
 from bagua_jax.experiments._commands.terminal import interruptible
@@ -120,6 +120,7 @@ def main(command: AsyncCommand) -> int:
     config = command.experiment
     if command.worker is not None:
         return _run_worker(command)
+    windows.refuse("async", ConfigError)
 
     from bagua_jax.experiments.runs._training import devices
 

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from bagua_jax._internal.system import windows
 from bagua_jax.experiments._commands import base
 from bagua_jax.experiments._commands.terminal import interruptible
 from bagua_jax.experiments.config import require_ranges
@@ -41,6 +42,8 @@ def main(command: DoctorCommand) -> int:
     from bagua_jax.experiments.runs._processes import connectivity
 
     interruptible()
+    if command.listen or command.connect:
+        windows.refuse("doctor: training on several hosts", ConfigError)
     if command.listen:
         findings = connectivity.listen(command.port, command.wait)
     elif command.connect:

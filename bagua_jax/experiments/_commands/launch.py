@@ -13,7 +13,7 @@ from typing import Annotated, Any, TypeVar
 
 import tyro
 
-from bagua_jax._internal.system import accelerators, stopping
+from bagua_jax._internal.system import accelerators, stopping, windows
 from bagua_jax._internal.system.children import free_addresses
 from bagua_jax.elastic import _copy_files, _hosts
 from bagua_jax.elastic._membership import GIVE_UP_AFTER, Limits, Membership
@@ -84,6 +84,7 @@ class LaunchCommand:
 
 def main(command: LaunchCommand) -> int:
     """Supervise the processes; return 0 or the exit status of the first failure."""
+    windows.refuse("launch", ConfigError)
     if command.elastic:
         return _launch_elastic(command)
     if command.spares or command.listen or command.join:

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from bagua_jax import processes
+from bagua_jax._internal.system import accelerators, windows
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.processes import addresses, devices, launchers
 
@@ -71,7 +72,12 @@ def check_host() -> Iterator[Finding]:
     gpus = devices.visible_gpus()
     seen = "no sign of GPUs" if gpus is None else f"{gpus} GPUs"
     where = "CPUs" if devices.are_cpus() else "GPUs or TPUs"
-    yield Finding("", f"devices: {seen}; JAX will compute on {where}")
+    if stale := accelerators.stale_gpu_plugins():
+        yield Finding("", f"devices: {seen}")
+        for fault in stale:
+            yield Finding("note" if devices.are_cpus() else "WRONG", fault)
+    else:
+        yield Finding("", f"devices: {seen}; JAX will compute on {where}")
     found = [k for k in sorted(os.environ) if k.startswith(_VARIABLE_PREFIXES)]
     for name in found:
         value = f"={os.environ[name]:.200}" if _HARMLESS.fullmatch(name) else " is set"
@@ -92,6 +98,9 @@ def check_host() -> Iterator[Finding]:
                 f"according to {launcher}; the coordinator is {place.coordinator}"
             )
         yield Finding("", text)
+    if sys.platform == "win32":
+        yield Finding("note", f"training in several processes {windows.NO_PROCESSES}")
+        return
     for hosts, who in ((1, "this host"), (2, "several hosts")):
         try:
             address = addresses.listening(hosts)

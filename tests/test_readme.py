@@ -117,6 +117,7 @@ def check_cd(words: list[str]) -> None:
     addresses = [shlex.split(x, comments=True)[-1] for x in lines if "git clone" in x]
     clones = [a.rstrip("/").split("/")[-1].removesuffix(".git") for a in addresses]
     assert words[1] in clones, f"cd {words[1]}: the README clones {clones}"
+    assert words[1] != "bagua_jax", "Python would take the clone for the package"
 
 
 def check_pip(words: list[str]) -> None:

@@ -3,7 +3,6 @@
 import gc
 import importlib
 import os
-import resource
 import sys
 from collections.abc import Iterator
 from importlib import metadata
@@ -55,7 +54,7 @@ settings.load_profile("any machine")
 collect_ignore = ["experiments/own_federated.py", "experiments/own_methods.py"]
 collect_ignore += ["cluster"]  # needs root and SLURM: make test-cluster
 
-pytest_plugins = ["sets", "resuming"]
+pytest_plugins = ["sets", "resuming", "deprecations"]
 
 
 def pytest_collection_modifyitems(items: list) -> None:
@@ -83,6 +82,10 @@ _memory_limit = 3e9  # bytes
 def bounded_memory() -> None:
     """Drop compiled programs between modules if peak memory exceeds the limit."""
     global _memory_limit
+    if sys.platform == "win32":
+        return
+    import resource
+
     unit = 1 if sys.platform == "darwin" else 1024
     peak = unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     if peak > _memory_limit:
@@ -96,6 +99,15 @@ def own_cache() -> Iterator[None]:
     """Hide the compilation cache from subprocesses, so they compile from scratch."""
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("JAX_COMPILATION_CACHE_DIR", raising=False)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def plain_syncs() -> Iterator[None]:
+    """Make a Mac fall back to ``os.fsync``, which the simulated power cuts watch."""
+    with pytest.MonkeyPatch.context() as patch:
+        if sys.platform == "darwin":
+            patch.setattr("fcntl.F_FULLFSYNC", -1)
         yield
 
 

@@ -25,6 +25,19 @@ def test_long(): pass
 @pytest.mark.parametrize("n", [1, 11])
 def test_product(n, name): pass
 """
+DEPRECATED = """
+import warnings, other, pytest
+
+@pytest.mark.parametrize("kind", [FutureWarning, UserWarning])
+def test_strict(kind):
+    with warnings.catch_warnings(action="error"):
+        other.use(kind)
+
+def test_ours():
+    with pytest.warns(DeprecationWarning) as said:
+        warnings.warn("old", DeprecationWarning)
+    assert said[0].filename == __file__
+"""
 STOPPING = """
 import os, pytest
 
@@ -42,7 +55,7 @@ def test_killed(): "STOP" in os.environ and os._exit(9)
 
 
 def run_pytest(folder: Path, *options: str, **variables: str) -> tuple[int, str]:
-    plugins = "-p sets -p resuming -p xdist.plugin".split()
+    plugins = "-p sets -p resuming -p deprecations -p xdist.plugin".split()
     variables |= {"PYTHONPATH": f"{ROOT}/tests", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     ran = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", *plugins, *options],
@@ -88,6 +101,18 @@ def test_a_run_continues_until_a_file_or_a_flag_changes(tmp_path):
     assert counts(XLA_FLAGS="") == "5 passed"
     (tmp_path / "module.py").write_text("x = 1")
     assert counts() == "5 passed"
+
+
+def test_only_the_deprecations_of_other_libraries_can_be_allowed(tmp_path):
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/other.py").write_text(
+        "import warnings\ndef use(kind): warnings.warn('old', kind, stacklevel=2)"
+    )
+    (tmp_path / "test_x.py").write_text(DEPRECATED)
+    path = "-o", "pythonpath=site-packages"
+    assert "2 failed, 1 passed" in run_pytest(tmp_path, *path)[1]
+    said = run_pytest(tmp_path, *path, "--allow-deprecations")[1]
+    assert "1 failed, 2 passed" in said and "::test_strict[UserWarning]" in said
 
 
 def test_every_folder_has_quick_tests():

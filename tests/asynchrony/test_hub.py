@@ -3,6 +3,7 @@
 import errno
 import os
 import socket
+import sys
 
 import pytest
 
@@ -62,6 +63,7 @@ def test_an_old_client_is_told_why_it_gets_no_long_list(crowded, address, monkey
             store.names("a")
 
 
+@pytest.mark.skipif(sys.platform == "darwin", reason="a Mac has one loopback address")
 def test_a_hub_is_found_again_at_another_address(tmp_path, monkeypatch):
     now, resolve = [], socket.getaddrinfo
 

@@ -6,7 +6,7 @@
 #   make tables     write the tables of algorithms, of config fields and of `bagua-jax list`
 #   make trainers   run MaxText, levanter, kauldron, Keras and others; TRAINERS=keras runs one
 #   make docs       build the documentation site: docs/_build/index.html
-#   make test       lint, then run the quick tests of every part, in ten minutes
+#   make test       run the quick tests of every part, in ten minutes
 #   make test-ci    run the cases that CI has; ARGS=... passes options to pytest
 #   make test-all   run every test, before a release; continues where it stopped
 #   make test-core  run one part whole; also test-steps, test-processes, test-lab, test-release
@@ -14,6 +14,8 @@
 #   make test-gpu   compile for GPUs, without one: plans, overlap and memory traffic
 #   make test-data  run the manual's recipes for data, with Hugging Face's datasets
 #   make test-cluster  submit jobs to a real SLURM in namespaces; as root, after install-cluster
+#   make test-oldest  run CI's cases on Python 3.11, with the oldest jax, optax and flax
+#   make test-windows  run a tour of the commands with Python for Windows, in Wine
 #   make check      lint, and run the fast tests at the same time
 #   make users      install as the README says, on the newest Python; run the demo and both wrappers
 #   make newest     the same, and then try the newest jax, its next flags and a plan
@@ -21,10 +23,11 @@
 #   make format     format the code, and fix what ruff can fix
 #   make clean      remove the environment and all build results
 #
-# PYTHON=python3.12 sets the interpreter of a new environment (3.11 or newer); versions of
-# pyenv, asdf, mise and uv are found, too. VENV=FOLDER uses another environment.
+# A new environment gets python3 if that is suitable, or else another installed Python, also
+# of pyenv, asdf, mise or uv. PYTHON=python3.12 chooses one. VENV=FOLDER uses another environment.
 
 PYTHON ?= python3
+OTHER_PYTHONS := $(if $(filter python3,$(PYTHON)),$(addprefix python3.,14 13 12 11 15 16) python)
 VENV ?= .venv
 BIN := $(VENV)/bin
 EXPERIMENTS := $(VENV)/.installed-experiments
@@ -53,7 +56,7 @@ test-steps: PATHS = $(call with-examples,training experimental wire planning)
 test-processes: PATHS = $(call with-examples,asynchrony elastic processes)
 test-lab: PATHS = $(call with-examples,experiments theory virtual network) tests/notebooks \
     $(wildcard tests/test_benchmark*.py)
-test-release: PATHS = tests/compatibility tests/packaging \
+test-release: PATHS = tests/compatibility tests/laptops tests/packaging \
     $(patsubst %,tests/test_%.py,api_page ci come_from docs imports public readme recipes sets site trainers)
 
 # Tests start hundreds of processes, and each would compile the package again.
@@ -63,7 +66,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
 .PHONY: help demo published notebooks tables trainers docs test test-all test-ci test-gpu \
     test-oracles gpu-tests test-data data-tests test-cluster cluster-tests install install-cluster \
-    check fast users newest lint format clean $(PARTS)
+    test-oldest test-windows check fast users newest lint format clean $(PARTS)
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -76,17 +79,19 @@ published: $(EXPERIMENTS)
 	    $(BIN)/bagua-jax run $$config; \
 	done
 
-test: lint
+test: $(DEV)
 	@echo 'These are the quick tests. `make test-all` runs every test.'
-	$(BIN)/pytest $(IN_TWO) $(call marked,quick)
+	$(BIN)/pytest $(IN_TWO) $(if $(filter ci,$(SET)),,--allow-deprecations) $(call marked,quick)
 
 test-ci: $(DEV)
-	$(BIN)/pytest $(IN_THREE) --doctest-modules $(ARGS) tests bagua_jax
+	$(BIN)/pytest $(IN_THREE) --doctest-modules $(RESUME) $(ARGS) tests bagua_jax
 
 test-all:
 	@cluster=test-cluster; tests/cluster/slurm.sh check || cluster=; \
+	windows=test-windows; tests/laptops/wine.sh check || windows=; \
 	$(MAKE) --no-print-directory --keep-going RESUME=--resume \
-	    lint $(PARTS) test-oracles test-gpu test-data $$cluster \
+	    lint $(PARTS) test-oracles test-gpu test-data test-oldest $$windows $$cluster \
+	&& { [ "$$windows" ] || echo 'NOT RUN: make test-windows, which needs Wine.'; } \
 	&& { [ "$$cluster" ] || echo 'NOT RUN: make test-cluster, which needs root and SLURM.'; }
 
 $(PARTS): $(DEV)
@@ -111,6 +116,17 @@ test-data:
 
 data-tests: $(DATA)
 	JAX_PLATFORMS=cpu $(BIN)/pytest -q $(CASES) tests/experiments/test_data_recipes.py
+
+# With SET=ci, only the quick tests.
+test-oldest: export PIP_CONSTRAINT := .ci/oldest.txt
+test-oldest:
+	@$(MAKE) --no-print-directory $(if $(filter ci,$(SET)),test,test-ci) PYTHON=python3.11 VENV=.venv-oldest
+ifneq ($(SET),ci)
+	@$(MAKE) --no-print-directory gpu-tests PYTHON=python3.11 VENV=.venv-oldest-gpu
+endif
+
+test-windows:
+	tests/laptops/wine.sh tests/laptops/tour.py D:/
 
 install: $(DEV)
 
@@ -165,14 +181,14 @@ format: $(DEV)
 	$(BIN)/ruff format .
 
 clean:
-	rm -rf .venv .venv-gpu .venv-users .venv-trainers build dist *.egg-info docs/_build docs/api
+	rm -rf .venv $(addprefix .venv-,gpu oldest oldest-gpu trainers users windows)
+	rm -rf build dist *.egg-info docs/_build docs/api
 
 # venv installs pip last: if pip exists, the environment is complete.
 $(BIN)/pip:
-	@python=$$(.ci/find-python "$(PYTHON)") || { \
-	    echo "bagua_jax needs Python 3.11 or newer; PYTHON=$(PYTHON) is" \
-	        "$$($(PYTHON) --version 2>&1 | head -n 1). Name another:" \
-	        "make $(MAKECMDGOALS) PYTHON=python3.12" >&2; \
+	@python=$$(.ci/find-python "$(PYTHON)" $(OTHER_PYTHONS)) || { \
+	    echo 'Without root, `uv python install 3.14` or conda installs a Python.' \
+	        'To name one: make $(MAKECMDGOALS) PYTHON=/path/to/python' >&2; \
 	    exit 1; }; \
 	"$$python" -m venv $(VENV)
 

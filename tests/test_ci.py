@@ -48,6 +48,7 @@ def run(*command: str, cwd: Path, **environment: object) -> tuple[int, list[str]
 
 
 PARTS = "newest install lint install-cluster test-cluster test-gpu test test-ci".split()
+PARTS += ["test-oldest"]
 
 
 @pytest.mark.parametrize("failing", ["none", *PARTS])
@@ -71,7 +72,7 @@ def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
     timed = re.findall(r"\d min  make (.*)", "\n".join(lines))
     assert sorted(timed) == sorted(x + " FAILED" * (x == failing) for x in PARTS)
     failed = "1 failed, " * (failing != "none")
-    assert re.fullmatch(rf"{failed}24 passed, 8 skipped in \d+s", lines[-1])
+    assert re.fullmatch(rf"{failed}27 passed, 9 skipped in \d+s", lines[-1])
 
 
 @pytest.mark.parametrize(
@@ -134,7 +135,9 @@ def test_the_last_release_is_the_newest_recorded_one():
 def test_make_test_all_resumes_every_part_and_has_the_default_flags():
     lines = run("make", "-n", "test-all", cwd=ROOT)[1]
     commands = [line for line in lines if "/pytest " in line]
-    assert len(commands) >= 8 and all("--all --resume" in x for x in commands)
+    assert len(commands) >= 8 and all("--resume" in x for x in commands)
+    (of_ci,) = (x for x in commands if "--all" not in x)
+    assert of_ci.startswith(".venv-oldest/")
     assert any(x.startswith("XLA_FLAGS= ") and "test_equations" in x for x in commands)
 
 
@@ -183,3 +186,62 @@ def test_find_python_prefers_the_system_python(tmp_path: Path):
     find = str(ROOT / ".ci" / "find-python")
     found = run(find, "python3", cwd=tmp_path, HOME=tmp_path, PATH=path)
     assert found == (0, ["/usr/bin/python3"])
+
+
+@pytest.mark.parametrize("has_newer", [False, True])
+def test_ci_takes_a_newer_python_or_says_that_it_has_none(tmp_path, has_newer):
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    find = f"echo {sys.executable}" if has_newer else "exit 1"
+    script(tmp_path / ".ci/find-python", f"#!/bin/sh\n{find}")
+    script(tmp_path / "bin/make", '#!/bin/sh\necho "$1 $PYTHON $PIP_CONSTRAINT."')
+    script(tmp_path / "bin/micromamba", "#!/bin/sh\nexit 1")
+    path = f"{tmp_path / 'bin'}:{os.environ['PATH']}"
+    _, lines = run(".ci/run", cwd=tmp_path, PATH=path)
+    assert f"test-ci {sys.executable if has_newer else 'python3'} ." in lines
+    assert ("NOT TESTED" in lines[-2]) != has_newer
+
+
+def test_make_test_does_not_lint_and_only_ci_fails_on_deprecations():
+    for_users = " ".join(run("make", "-n", "test", cwd=ROOT)[1])
+    assert "--allow-deprecations" in for_users
+    assert "pyright" not in for_users and "ruff" not in for_users
+    assert "--allow" not in " ".join(run("make", "-n", "test", "SET=ci", cwd=ROOT)[1])
+
+
+@pytest.mark.parametrize(
+    ("flaw", "words"),
+    [
+        ("sys.version_info = (3, 9, 6)", "is Python 3.9, and bagua_jax needs 3.11"),
+        ("sys.modules['ensurepip'] = None", "-venv"),
+        ("sys.platform = 'darwin'; platform.machine = lambda: 'x86_64'", "Intel Macs"),
+        ("sys.platform = 'win32'", "WSL"),
+    ],
+    ids=["old", "no venv", "intel", "windows"],
+)
+def test_make_says_what_python3_lacks_or_finds_another(tmp_path, flaw, words):
+    tools = tmp_path / "bin"
+    shutil.copy(ROOT / "Makefile", tmp_path)
+    find = (ROOT / ".ci/find-python").read_text().replace('"/usr/bin/$name" ', "")
+    script(tmp_path / ".ci/find-python", find)
+    program = f"import platform, sys; {flaw}; exec(sys.argv[1])"
+    script(tools / "python3", f'#!/bin/sh\n"{sys.executable}" -c "{program}" "$2"')
+    for name in ("bash", "make", "sort"):
+        (tools / name).symlink_to(shutil.which(name))
+    make = "bash", "-c", "make .venv/bin/pip 2>&1"
+    status, lines = run(*make, cwd=tmp_path, PATH=tools, HOME=tmp_path)
+    assert status == 2 and words in lines[0] and "Without root" in lines[1]
+    script(tools / "python3.13", '#!/bin/sh\necho "$0"')
+    found = run(*make, cwd=tmp_path, PATH=tools, HOME=tmp_path)
+    assert found == (0, [str(tools / "python3.13")])
+
+
+def test_git_for_windows_checks_scripts_out_with_plain_line_ends(tmp_path):
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    shutil.copy(ROOT / ".gitattributes", tmp_path)
+    for line in (
+        "init",
+        "add .",
+        "-c core.autocrlf=true checkout-index -a --prefix=x/",
+    ):
+        run("git", *line.split(), cwd=tmp_path)
+    assert b"\r" not in (tmp_path / "x/.ci/find-python").read_bytes()

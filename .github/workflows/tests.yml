@@ -1,4 +1,4 @@
-# Each job only calls a target of the Makefile, which installs what it needs.
+# Each job calls a target of the Makefile, which installs what it needs.
 name: tests
 
 on:
@@ -18,33 +18,46 @@ jobs:
       fail-fast: false
       matrix:
         part: [core, steps, processes, lab, release]
-    env:
-      PIP_CONSTRAINT: ${{ github.workspace }}/.ci/oldest.txt
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
-      - run: make test-${{ matrix.part }} PYTHON=python3.11
+          python-version: "3.14"
+      - run: make test-${{ matrix.part }} PYTHON=python3.14
 
   other:
     name: ${{ matrix.target }}
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
-        target: [lint, test-oracles, test-gpu, test-data, newest]
+        target: [lint, test-oracles, test-gpu, test-data, test-oldest, newest]
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
           python-version: |
-            3.13
+            3.14
             3.11
-      - run: make ${{ matrix.target }} PYTHON=python3.11
+      - run: make ${{ matrix.target }} PYTHON=python3.14
+
+  mac:
+    runs-on: macos-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: make demo test
+      - run: .venv/bin/python tests/laptops/tour.py
 
   cluster:
     runs-on: ubuntu-latest

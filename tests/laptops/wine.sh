@@ -1,0 +1,36 @@
+#!/usr/bin/env bash
+# wine.sh check: fail if a tool is missing.
+# wine.sh ARGUMENT...: run a Windows Python in Wine, with this checkout installed.
+# Python comes from conda-forge, and jaxlib and all other wheels are those for Windows.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+top=$PWD/.venv-windows version=3.13
+wine=$(command -v /usr/lib/wine/wine64 || command -v wine) && command -v micromamba >/dev/null || {
+    echo "make test-windows needs micromamba and Wine (Debian: apt install wine wine64)." >&2
+    exit 1
+}
+[ "$1" != check ] || exit 0
+
+home=Z:${top//\//\\}\\python
+export WINEPREFIX=$top/wine WINEPATH="$home;$home\\Library\\bin" WINEDEBUG=-all LANG=C.UTF-8
+export WINEDLLOVERRIDES='mscoree=;mshtml=;ucrtbase=n,b'
+if [ ! -e "$top/complete" ]; then
+    rm -rf "$top"
+    "$(.ci/find-python "${PYTHON:-python3}")" -m venv "$top/tools"
+    "$top/tools/bin/pip" install --quiet uv
+    micromamba create -qy -p "$top/python" --platform win-64 -c conda-forge "python=$version"
+    rm "$top/python/DLLs/_wmi.pyd"  # optional, and it calls a function that Wine 8 lacks
+    "$wine" wineboot -i
+    "$wine" winecfg -v win10
+    mkdir "$top/d"
+    ln -sfn "$top/d" "$WINEPREFIX/dosdevices/d:"
+    touch "$top/complete"
+fi
+# From a copy, because a build in the checkout would keep deleted modules.
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+cp -R bagua_jax pyproject.toml README.md LICENSE "$work"
+"$top/tools/bin/uv" pip install --quiet --python "$top/tools/bin/python" \
+    --python-platform x86_64-pc-windows-msvc --python-version "$version" \
+    --target "$top/python/Lib/site-packages" "${work}[async,experiments]" ipython jupytext
+"$wine" "$top/python/python.exe" "$@" </dev/null 2>&1 | cat  # Wine needs pipes, not files

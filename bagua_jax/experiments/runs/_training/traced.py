@@ -67,6 +67,7 @@ def of(run: Run, task: Task, data: Data) -> Trace:
         program,
         data=digests.of_values(arrays.digest, *map(digests.of_array, order)),
         opaque=program.opaque + ["its data loader"] * has_loader,
+        devices=_devices(),
         is_sampled=arrays.is_lazy or arrays.is_large,
     )
 
@@ -139,7 +140,7 @@ def _layout(tree: Any) -> str:
 def _program(
     run: Run, places: Sequence[_Place], task: Task, inputs: Inputs, test: Any
 ) -> Trace:
-    """Digest all but the data; the numbers at ``places`` are inputs of the step."""
+    """Digest all but data and devices; the numbers at ``places`` are inputs."""
     shapes = _layout((inputs.batch, test))
     shared = task.init, shapes, run.compute, run.accumulate, jax.enable_x64.value
     setting = digests.of_values(run.identity, run._version, places, _layout(inputs))
@@ -158,7 +159,7 @@ def _program(
             outline=digests.of_values(model.outline, method.outline),
             opaque=sorted(model.opaque | method.opaque),
             versions=_versions(model.files | method.files),
-            devices=f"{jax.local_devices()[0].device_kind}, {machine.processor()}",
+            devices="",
         )
     return _programs[shared, setting]
 
@@ -228,6 +229,13 @@ def _digest(
     digest = digests.of(closed)
     exact = digests.of_values(digest.exact, _layout(shapes), declared)
     return dataclasses.replace(digest, exact=exact), shapes
+
+
+def _devices() -> str:
+    """Describe what rounds the constants that a user computes before the run."""
+    is_eager = jax.config.values["jax_disable_jit"]
+    kind = jax.local_devices()[0].device_kind + " without jit" * is_eager
+    return f"{kind}, {machine.processor()}"
 
 
 def _versions(files: Collection[str]) -> dict[str, str]:

@@ -281,7 +281,7 @@ def _without_proof(
     elif upgrades:
         obstacle = f"it began with another version of {upgrades}"
     else:
-        obstacle = "it began on other devices"
+        obstacle = f"it began on other devices ({then.devices})"
     verdict = dataclasses.replace(by_files, obstacle=obstacle)
     if not now.has_data_of(origin.read(run.folder)):
         verdict = dataclasses.replace(verdict, parts=("data",))

@@ -11,7 +11,7 @@ import numpy as np
 import optax
 import pytest
 
-from bagua_jax import experiments
+from bagua_jax import experiments, theory
 from bagua_jax._internal.jaxprs import digests
 from bagua_jax._internal.system import stopping
 from bagua_jax.entries import algorithm
@@ -288,3 +288,25 @@ def test_a_custom_partition_counts_as_data(session):
         return trace_of(**SMALL, task="study:task", sharding="study:split")
 
     assert trace(8).differences(trace(9)) == ("data",)
+
+
+@pytest.mark.release_except("ridge", "rate")
+@pytest.mark.parametrize("edit", ["rows", "ridge", "start", "rate", "cap"])
+def test_problems_partials_and_schedules_repeat_only_their_runs(session, edit):
+    def train(rows=1.0, ridge=1.0, start=1.0, rate=1.0, cap=1.0):
+        def loss(x, batch):
+            return ((x[0] - batch) ** 2).mean() + ridge * x[0] ** 2
+
+        data = rows * np.arange(8.0).reshape(2, 4)
+        schedule = optax.linear_schedule(0.1, 0.01 * rate, 2)
+        runs = experiments.run(
+            {"steps": 2, "optimizer": {"learning_rate": schedule}},
+            task=theory.from_loss(loss, np.full(1, start), data, batch_size=2),
+            algorithms=["gradient_allreduce", capped(0.1 * cap)],
+        )
+        return [run.timing for run in runs]
+
+    first = train()
+    repeated = [a != b for a, b in zip(first, train(**{edit: 2.0}), strict=True)]
+    assert repeated == [edit != "cap", edit != "rate"]
+    assert train() == first

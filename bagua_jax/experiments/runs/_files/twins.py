@@ -19,7 +19,8 @@ def of(run: Run) -> list[Run]:
     For a run that has never had a folder, list those with another label instead.
     """
     top = run.folder.parent
-    places = [*(top / folders.REPLACED).glob(f"{run.folder.name}-[0-9]*")]
+    numbered = f"{run.folder.stem}-[0-9]*{run.folder.suffix}"  # a label may have a dot
+    places = [*(top / folders.REPLACED).glob(numbered)]
     if not run.folder.exists():
         ending = run.folder.name.removeprefix(run.label)
         places = [] if places else [*top.glob(f"*{ending}")]

@@ -67,13 +67,16 @@ def watched(
 
 
 @contextlib.contextmanager
-def locating(fn: Callable[..., Any], *args: Any) -> Iterator[None]:
-    """If JAX meets an invalid value in the block, find its line in ``fn(*args)``."""
+def locating(*fns: Callable[[], Any]) -> Iterator[None]:
+    """If JAX meets an invalid value in the block, find its line in these functions."""
     try:
         yield
-    except FloatingPointError:
-        if error := _located(fn, args, _forbidden()):
-            raise error from None
+    except Exception as error:
+        # jax 0.10 also raises its private InternalFloatingPointError.
+        if type(error).__name__.endswith("FloatingPointError"):
+            for fn in fns:
+                if located := _located(fn, (), _forbidden()):
+                    raise located from None
         raise
 
 

@@ -18,6 +18,7 @@ from jax import lax
 from bagua_jax._internal import complex_pairs
 from bagua_jax._internal.replication import axis_size
 from bagua_jax._internal.workarounds import ties
+from bagua_jax._internal.workarounds.tracing import inline
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _bundles, _two_workers, collectives
 from bagua_jax.primitives._bundles import Bundle
@@ -268,7 +269,7 @@ def _compressed_hop(
     ]
 
 
-@functools.partial(jax.jit, static_argnums=0, inline=True)
+@functools.partial(inline, static_argnums=(0,))
 def _encode(compressor: Compressor, table: jax.Array, salt: Any) -> Any:
     """Encode each row, with random rounding that is seeded by the row's own bits.
 
@@ -287,7 +288,7 @@ def _encode(compressor: Compressor, table: jax.Array, salt: Any) -> Any:
     return jax.vmap(encode)(table)
 
 
-@functools.partial(jax.jit, static_argnums=(0, 2, 3), inline=True)
+@functools.partial(inline, static_argnums=(0, 2, 3))
 def _decode(
     compressor: Compressor, payloads: Any, length: int, dtype: Any
 ) -> jax.Array:

@@ -21,6 +21,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import replication
 from bagua_jax._internal.jaxprs import forms, kinds, running
+from bagua_jax._internal.workarounds import tracing
 
 Test = Callable[[jax.Array], jax.Array]
 
@@ -64,7 +65,8 @@ def find(fn: Callable[..., Any], args: tuple, is_invalid: Test) -> Origin | None
         body = forms.Body.of(jax.make_jaxpr(lambda: fn(*args))())
         return _first(search.run(body, []))
 
-    number = blame(args)
+    with tracing.keeping_lines():
+        number = blame(args)
     return None if isinstance(number, Tracer) else search.origin(int(number))
 
 

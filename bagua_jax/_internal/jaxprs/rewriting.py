@@ -10,6 +10,7 @@ from jax.interpreters.partial_eval import dce_jaxpr
 
 from bagua_jax._internal.jaxprs.forms import Body, called
 from bagua_jax._internal.jaxprs.running import apply, at_line_of, evaluate
+from bagua_jax._internal.workarounds.tracing import inline
 
 
 def replacing(
@@ -44,7 +45,7 @@ def replacing(
         return call.replace(invars=eqn.invars, outvars=eqn.outvars)
 
     def run(*args):
-        jitted = jax.jit(function, inline=True)  # both calls below share one trace
+        jitted = inline(function)  # both calls below share one trace
         traced, shapes = jax.make_jaxpr(lambda: jitted(*args), return_shape=True)()
         if not has(traced.jaxpr):
             return jitted(*args)

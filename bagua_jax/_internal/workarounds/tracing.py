@@ -2,15 +2,38 @@
 
 import functools
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any, TypeVar, cast
 
 import jax
 from jax.core import Tracer
 
-__all__ = ["traced_once"]
+__all__ = ["inline", "keeping_lines", "traced_once"]
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
+_KEEPS_LINES = jax.make_user_context(False)
 _ARRAY_PLACEHOLDER = object()  # takes the place of an array among the static arguments
+
+
+def keeping_lines(keeps: bool = True) -> AbstractContextManager:
+    """Trace without our inlined calls of ``jit``, whose lines jax 0.10 loses."""
+    return _KEEPS_LINES(keeps)
+
+
+def inline(function: _Function, static_argnums: tuple[int, ...] = ()) -> _Function:
+    """Apply ``jax.jit(inline=True)``, except inside of :func:`keeping_lines`."""
+    jitted = jax.jit(function, static_argnums=static_argnums, inline=True)
+
+    @functools.wraps(function)
+    def call(*args):
+        return (function if _keeps_lines() else jitted)(*args)
+
+    return cast(_Function, call)
+
+
+def _keeps_lines() -> bool:
+    # cloudpickle copies the globals that a closure names, and cannot copy a context.
+    return _KEEPS_LINES.value
 
 
 def traced_once(function: _Function) -> _Function:
@@ -31,7 +54,7 @@ def traced_once(function: _Function) -> _Function:
         (4, 1)
     """
 
-    @functools.partial(jax.jit, static_argnums=(0, 1), inline=True)
+    @functools.partial(inline, static_argnums=(0, 1))
     def inlined(structure, others, arrays):
         arrays = iter(arrays)
         leaves = [next(arrays) if x is _ARRAY_PLACEHOLDER else x for _, x in others]

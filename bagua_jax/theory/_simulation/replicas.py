@@ -13,6 +13,7 @@ from bagua_jax._internal import debugging
 from bagua_jax._internal.compiling import compile_once
 from bagua_jax._internal.jaxprs import draws, forms, running
 from bagua_jax._internal.warning import warn
+from bagua_jax._internal.workarounds import tracing
 
 
 def run_now(function: Callable[..., Any], *args: Any) -> Any:
@@ -28,7 +29,9 @@ def compile_now(function: Callable[..., Any], *args: Any) -> Callable[..., Any]:
     """
     if debugging.is_eager():
         return function
-    closed, shapes = jax.make_jaxpr(lambda *xs: function(*xs), return_shape=True)(*args)
+    trace = jax.make_jaxpr(lambda *xs: function(*xs), return_shape=True)
+    with tracing.keeping_lines(debugging.is_on()):
+        closed, shapes = trace(*args)
     body = forms.Body.of(closed)
     inputs = list(body.consts), jax.tree.leaves(args)
 

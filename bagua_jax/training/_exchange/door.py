@@ -207,9 +207,12 @@ def _make(
             terms = {i: t for i in at if i not in sums and (t := found.leaves[i].terms)}
             return found.arrays, grads, terms
 
-        def with_exchange():
+        def scheduled():
             has_messages = grid.mesh is not None and (price.codec or for_weights)
-            value, grads, terms = pipeline.run(compute) if has_messages else compute()
+            return pipeline.run(compute) if has_messages else compute()
+
+        def with_exchange():
+            value, grads, terms = scheduled()
             new = {} if price.codec else dict(state or {})
             if terms:
                 chosen = trees.select(arrays, [i in terms for i in range(len(grads))])
@@ -223,7 +226,7 @@ def _make(
 
         plain = lambda: (*traced.run_plain(), {})  # noqa: E731
         if isinstance(is_plain, bool):
-            with debugging.locating(traced.run_plain):
+            with debugging.locating(traced.run_plain, lambda: scheduled()[:2]):
                 value, grads, new = plain() if is_plain else with_exchange()
         else:  # a constant when the step is lowered, so XLA keeps only one branch
             value, grads, new = lax.cond(is_plain, plain, with_exchange)

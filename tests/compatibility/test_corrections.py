@@ -40,6 +40,8 @@ ISLANDS = {"folder": "async-islands-a-s0"}
 FREE = {"folder": "async-a-s0", "optimizer": OptimizerConfig("schedule_free_sgd")}
 PRODIGY = {"start_from": "a", "optimizer": OptimizerConfig("prodigy", "cosine(1)")}
 FAULTS = {
+    "that run's arrays": (11, OWN, {}, {"where": "devices"}),
+    "columns of data": (11, "bytegrad", {}, {"where": "processes", "task": "a:b"}),
     "could keep": (10, "bytegrad", {}, PRODIGY),
     "small array": (10, "bytegrad", {"block": 128}, {}),
     "model_copy stale": (10, OWN, {"warmup_steps": 4}, {}),
@@ -150,3 +152,8 @@ def test_a_checkpoint_tells_whether_updates_were_lost(tmp_path, dtype, field, is
     with warnings.catch_warnings(record=True, action="always") as said:
         corrections.warn_if_outdated(run, tmp_path)
     assert any("16-bit" in str(x.message) for x in said) == is_named
+
+
+def test_a_reused_program_is_suspected_only_with_own_code_on_devices(tmp_path):
+    assert not warnings_of(tmp_path / "a", "0.10.0", OWN, {})
+    assert not warnings_of(tmp_path / "b", "0.10.0", "bytegrad", {}, where="devices")

@@ -84,6 +84,22 @@ def _order(version: str) -> list[int]:
 
 
 @_corrected(
+    "0.11",
+    "{name} on devices. After another run in the same process, it could train with "
+    "that run's arrays, columns of data or callbacks",
+)
+def _reused_program(run: Run) -> bool:
+    if run.where == "simulate" or _has_server(run):
+        return False
+    if re.search(r"\w:[A-Za-z_]", str(run.identity)):  # the user's module:name
+        return True
+    # Of our own constants, only demo's basis and the tables of graphs exceed 1 KiB.
+    has_large_graph = "topology" in run.algorithm.arguments and run.workers > 8
+    omits_constants = _order(_version_of("jax", run)) >= [0, 11]
+    return omits_constants and (has_large_graph or run.algorithm.name == "demo")
+
+
+@_corrected(
     "0.11", "a cast on accelerators, whose compiler could leave out its rounding"
 )
 def _dropped_cast(run: Run) -> bool:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import tyro
 
+from bagua_jax._internal.system import windows
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments._commands import (
     base,
@@ -102,6 +103,9 @@ def main(command: SweepCommand) -> int:
 
 def execute(command: SweepCommand) -> base.Outcome:
     """Train all runs, then compare them."""
+    stays_here = command.part or command.report_only or command.check
+    if command.launcher != "here" and not stays_here:
+        windows.refuse(f"sweep --launcher {command.launcher}", ConfigError)
     config, grid = _merge_grid(command)
     widest = largest_config(config, grid, command.draws)
     is_joined = widest.where == "processes"

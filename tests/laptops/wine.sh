@@ -13,7 +13,8 @@ wine=$(command -v /usr/lib/wine/wine64 || command -v wine) && command -v microma
 
 home=Z:${top//\//\\}\\python
 export WINEPREFIX=$top/wine WINEPATH="$home;$home\\Library\\bin" WINEDEBUG=-all LANG=C.UTF-8
-export WINEDLLOVERRIDES='mscoree=;mshtml=;ucrtbase=n,b'
+# Without a debugger, a crash ends the program. Wine 8 crashes when JAX looks for a TPU.
+export WINEDLLOVERRIDES='mscoree=;mshtml=;winedbg.exe=;ucrtbase=n,b' JAX_PLATFORMS=cpu
 if [ ! -e "$top/complete" ]; then
     rm -rf "$top"
     "$(.ci/find-python "${PYTHON:-python3}")" -m venv "$top/tools"

@@ -129,7 +129,7 @@ def _parse_matrix(rows: tabular.Rows, path: Path) -> Topology:
         if not np.isin(values, (0, 1)).all():
             return from_matrix(values, name=str(path))
     if not np.isin(values, (0, 1)).all():
-        i, j = np.argwhere(~np.isin(values, (0, 1)))[0]
+        i, j = np.argwhere(~np.isin(values, (0, 1)))[0].tolist()
         raise ValueError(
             f"{table.name(path)(i, j)}: {table.cells[i][j]!r} is neither 0 nor 1, and "
             "the rows and columns do not all sum to 1, as those of a mixing matrix do."
@@ -152,7 +152,8 @@ def _parse_matrix(rows: tabular.Rows, path: Path) -> Topology:
 def _parse_edges(rows: tabular.Rows, path: Path) -> Topology:
     cells, lines = rows.cells, rows.lines
     columns = _header_columns(cells[0])
-    if columns or (not _is_numeric(cells[:1]) and _is_numeric(cells[1:])):
+    has_numbers_below = len(cells) > 1 and _is_numeric(cells[1:])
+    if columns or (has_numbers_below and not _is_numeric(cells[:1])):
         cells, lines = cells[1:], lines[1:]
     if columns:
         cells = [[row[column] for column in columns] for row in cells]

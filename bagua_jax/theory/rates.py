@@ -107,6 +107,10 @@ def parallel_sgd_error(
 
     ``noise`` is sigma^2, the variance of a worker's gradient summed over elements.
     ``start`` is the squared distance to the optimum at the start.
+
+    Example:
+        >>> round(parallel_sgd_error(3, 5, 0.1, 2.0, 7.0, 4.0).value, 4)
+        2.118
     """
     value = (1 - learning_rate * strong_convexity) ** steps * start
     value += learning_rate * noise / (n * strong_convexity)
@@ -129,6 +133,12 @@ def qsgd_omega(d: int, levels: int) -> Bound:
     The sharp constant is ``compressors.qsgd(levels).facts.omega(d)``.
 
     Here d is the number of elements, and s is ``levels``.
+
+    Example:
+        >>> round(qsgd_omega(100, 4).value, 4)
+        2.5
+        >>> round(qsgd_omega(100, 20).value, 4)
+        0.25
     """
     return Bound(
         min(d / levels**2, math.sqrt(d) / levels),
@@ -150,6 +160,10 @@ def qsgd_floor(
 
     The bound is :math:`\gamma \omega \zeta^2 / (n \mu)`. ``heterogeneity`` is zeta^2,
     the mean squared norm of the workers' gradients at the optimum.
+
+    Example:
+        >>> round(qsgd_floor(0.1, 3.0, 8, 5.0, 0.5).value, 4)
+        0.375
     """
     return Bound(
         learning_rate * omega * heterogeneity / (n * strong_convexity),
@@ -163,7 +177,12 @@ def qsgd_floor(
 
 
 def diana_learning_rate(smoothness: float, omega: float, n: int) -> Bound:
-    r"""Return DIANA's learning rate: :math:`1/(L (1 + 6 \omega/n))`."""
+    r"""Return DIANA's learning rate: :math:`1/(L (1 + 6 \omega/n))`.
+
+    Example:
+        >>> round(diana_learning_rate(2.0, 6.0, 9).value, 4)
+        0.1
+    """
     return Bound(
         1 / (smoothness * (1 + 6 * omega / n)),
         "gamma at most",
@@ -177,6 +196,12 @@ def diana_rate(learning_rate: float, strong_convexity: float, alpha: float) -> B
     r"""Bound DIANA's convergence factor: :math:`\max(1 - \gamma \mu, 1 - \alpha/2)`.
 
     ``alpha`` is the step size with which DIANA updates its shifts.
+
+    Example:
+        >>> round(diana_rate(0.2, 0.5, 0.6).value, 4)
+        0.9
+        >>> round(diana_rate(0.2, 0.5, 0.1).value, 4)
+        0.95
     """
     return Bound(
         max(1 - learning_rate * strong_convexity, 1 - alpha / 2),
@@ -195,6 +220,10 @@ def marina_learning_rate(
     :math:`1/(L (1 + \sqrt{(1 - p) \omega / (p n)}))`.
 
     ``probability``: p, the probability of a dense step.
+
+    Example:
+        >>> round(marina_learning_rate(2.0, 12.0, 3, 0.2).value, 4)
+        0.1
     """
     root = math.sqrt((1 - probability) * omega / (probability * n))
     return Bound(
@@ -212,6 +241,10 @@ def ef_sgd_rate(steps: int, n: int, delta: float, sigma: float) -> Bound:
     :math:`\sigma/\sqrt{n T} + (1/(\delta T))^{2/3}`.
 
     ``sigma``: standard deviation of a worker's gradient.
+
+    Example:
+        >>> round(ef_sgd_rate(400, 4, 0.02, 2.0).value, 4)
+        0.3
     """
     return Bound(
         sigma / math.sqrt(n * steps) + (1 / (delta * steps)) ** (2 / 3),
@@ -224,7 +257,12 @@ def ef_sgd_rate(steps: int, n: int, delta: float, sigma: float) -> Bound:
 
 
 def ef21_constants(delta: float) -> tuple[float, float]:
-    r"""Return EF21's theta = 1 - sqrt(1 - delta) and beta = (1 - delta)/theta."""
+    r"""Return EF21's theta = 1 - sqrt(1 - delta) and beta = (1 - delta)/theta.
+
+    Example:
+        >>> [round(x, 4) for x in ef21_constants(0.36)]
+        [0.2, 3.2]
+    """
     theta = 1 - math.sqrt(1 - delta)
     return theta, (1 - delta) / theta
 
@@ -244,6 +282,14 @@ def ef21_learning_rate(
 
     ``mean_smoothness`` is :math:`\tilde L`, the root mean square of the workers'
     smoothness constants.
+
+    Example:
+        >>> round(ef21_learning_rate(0.36, 2.0, 4.5).value, 4)
+        0.05
+        >>> round(ef21_learning_rate(0.36, 2.0, 4.5, 0.5).value, 4)
+        0.0364
+        >>> round(ef21_learning_rate(0.36, 2.0, 2.0, 1.6).value, 4)
+        0.0625
     """
     theta, beta = ef21_constants(delta)
     factor = 1 if strong_convexity is None else 2
@@ -268,6 +314,10 @@ def ef21_rate(learning_rate: float, strong_convexity: float) -> Bound:
     where :math:`g_i` is worker i's gradient estimate and theta is from
     :func:`ef21_constants`. If the compressor is deterministic, the bound holds in every
     step.
+
+    Example:
+        >>> round(ef21_rate(0.1, 0.5).value, 4)
+        0.95
     """
     return Bound(
         1 - learning_rate * strong_convexity,
@@ -282,7 +332,12 @@ def ef21_rate(learning_rate: float, strong_convexity: float) -> Bound:
 
 
 def d2_smallest_eigenvalue() -> Bound:
-    """Return the limit for eigenvalues of W above which D2 is stable: -1/3."""
+    """Return the limit for eigenvalues of W above which D2 is stable: -1/3.
+
+    Example:
+        >>> round(d2_smallest_eigenvalue().value, 4)
+        -0.3333
+    """
     return Bound(
         -1 / 3,
         "every eigenvalue of W above",
@@ -297,6 +352,10 @@ def choco_consensus_step(gap: float, farthest: float, delta: float) -> Bound:
 
     :math:`\rho^2 \delta / (16 \rho + \rho^2 + 4 \beta^2 + 2 \rho \beta^2 - 8 \rho
     \delta)`, with the spectral gap rho and beta = ||I - W||.
+
+    Example:
+        >>> round(choco_consensus_step(0.5, 1.5, 0.8).value, 4)
+        0.0123
     """
     below = 16 * gap + gap**2 + (4 + 2 * gap) * farthest**2 - 8 * gap * delta
     return Bound(
@@ -312,6 +371,10 @@ def choco_energy_rate(gap: float, delta: float) -> Bound:
     r"""Bound the factor by which a CHOCO gossip step shrinks the squared errors.
 
     The bound is :math:`1 - \rho^2 \delta/82`, where rho is the spectral gap.
+
+    Example:
+        >>> round(choco_energy_rate(0.5, 0.82).value, 4)
+        0.9975
     """
     return Bound(
         1 - gap**2 * delta / 82,
@@ -329,6 +392,10 @@ def dcd_largest_error(gap: float, farthest: float) -> Bound:
     that is, :math:`\alpha < (1 - \rho)/(2 \mu)`. Here :math:`1 - \rho` is ``gap`` and
     mu is ``farthest``. The exact threshold on vertex-transitive graphs is
     ``moments.ModeMoments(...).largest_variance()``.
+
+    Example:
+        >>> round(dcd_largest_error(0.6, 1.5).value, 4)
+        0.2
     """
     return Bound(
         gap / (2 * farthest),
@@ -346,6 +413,10 @@ def ecd_error_variance(variance: float, t: int) -> Bound:
     have this variance, the exact value is :math:`(2v/3)(2t - 1)/(t (t - 1))`, derived
     from the recursion. The paper states :math:`\tilde\sigma^2/t`, with a different
     definition.
+
+    Example:
+        >>> round(ecd_error_variance(3.0, 10).value, 4)
+        1.2
     """
     return Bound(
         4 * variance / t,

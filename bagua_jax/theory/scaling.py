@@ -49,7 +49,8 @@ class NoisyQuadratic(NamedTuple):
 
     def loss(self, steps: ArrayLike, learning_rate: float, n: int = 1) -> np.ndarray:
         """Return the expected loss after these numbers of steps, with n workers."""
-        h, e = np.asarray(self.curvature, float), np.square(self.start)
+        h = np.asarray(self.curvature, float)
+        e = np.square(np.asarray(self.start))
         factor = (1 - learning_rate * h) ** 2
         added = (learning_rate * self.sigma) ** 2 / n
         if (factor >= 1).any():

@@ -16,7 +16,8 @@ def of_float64(fn: Callable[..., Any], *args: Any) -> set[tuple[str, str]]:
         for eqn in (outer, *forms.equations_in(outer)):
             if eqn.primitive.name != "convert_element_type":
                 continue
-            old, new = (x[0].aval for x in (eqn.invars, eqn.outvars))
+            old: Any = eqn.invars[0].aval
+            new: Any = eqn.outvars[0].aval
             are_floats = all(jnp.issubdtype(x.dtype, jnp.floating) for x in (old, new))
             # A weak type is a Python number, which takes the type of its partner.
             is_cast = are_floats and not old.weak_type

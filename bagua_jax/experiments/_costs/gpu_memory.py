@@ -105,7 +105,8 @@ def state_bytes(
     workers = Workers.abstract(shape)
     axes = list(zip(workers.axes, workers.shape, strict=True))
     init = jax.make_jaxpr(make(workers.axis_name).init, axis_env=axes)
-    return nbytes([x for x in init(params).out_avals if x.ndim])  # no counters
+    arrays: list[Any] = list(init(params).out_avals)
+    return nbytes([x for x in arrays if x.ndim])  # no counters
 
 
 def largest_array(parameters: float) -> float:

@@ -535,6 +535,6 @@ def _read_scalars(path: Path) -> dict[str, list[tuple[int, float, float]]]:
         for point in events.Tensors(tag):
             value = tensor_util.make_ndarray(point.tensor_proto)
             if value.size == 1 and value.dtype.kind in "fiu":
-                own = point.step, point.wall_time, float(value.item())
+                own = point.step, point.wall_time, value.astype(float).item()
                 found.setdefault(tag, []).append(own)
     return found

@@ -113,7 +113,7 @@ def find_not_finite(arrays: dict[str, Any]) -> str:
         for path, x in jax.tree.leaves_with_path(tree):
             if type(x) is not np.ndarray and not isinstance(x, jax.Array):
                 continue
-            if x.dtype.kind == "f" and (bad := ~np.isfinite(x)).any():
+            if x.dtype.kind == "f" and (bad := ~np.isfinite(np.asarray(x))).any():
                 first = np.unravel_index(bad.argmax(), x.shape)
                 return (
                     f"{name}{keystr(path)} has {x[first]} at index "

@@ -125,7 +125,7 @@ def minimize(
         gradient, curvature = mu * x + rows.T @ slope / count, curvature / count
         diagonal = squares.T @ curvature + mu
         ridge = mu + 1e-13 * diagonal  # without mu, features may be dependent
-        hessian = operator(rows.T) @ operator(diags(curvature) @ rows)
+        hessian: Any = operator(rows.T) @ operator(diags(curvature) @ rows)
         hessian += operator(diags(ridge))
         scale = diags(1 / np.where(diagonal > 1e-300, diagonal, 1))
         step, _ = cg(hessian, -gradient, rtol=1e-6, maxiter=2_000, M=scale)

@@ -193,7 +193,7 @@ def read_samples(
     if numeric:  # read all at once: one column may settle the decimal sign of another
         rows = [*zip(*(column.cells for column in numeric), strict=True)]
         values, _ = tabular.numbers(rows, lambda i, j: place(i, numeric[j]))
-    for i, j in np.argwhere(~np.isfinite(values))[:1]:
+    for i, j in np.argwhere(~np.isfinite(values))[:1].tolist():
         raise ValueError(f"{place(i, numeric[j])}: {values[i, j]} is not finite.")
     arrays = iter(values.T)
     features = [

@@ -144,7 +144,8 @@ def _fair_owners(
         missing = len(labels) // workers - taken.sum(1)
         asked = rng.multinomial(missing, shares / shares.sum(1, keepdims=True))
         for kind in np.flatnonzero(asked.sum(0) > left):
-            asked[:, kind] = rng.multivariate_hypergeometric(asked[:, kind], left[kind])
+            supply = int(left[kind])
+            asked[:, kind] = rng.multivariate_hypergeometric(asked[:, kind], supply)
         taken += asked
         left -= asked.sum(0)
     owners = np.empty(len(labels), int)

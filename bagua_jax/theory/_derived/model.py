@@ -69,7 +69,9 @@ class Code:
         self.problem = problem
         self.make = on_vectors(make)
         self._make_for_any_shape = make
-        self.x = np.broadcast_to(np.asarray(start, float), problem.target.shape)
+        self.x: np.ndarray = np.broadcast_to(
+            np.asarray(start, float), problem.target.shape
+        )
         self._is_traced = True
         self._by_element = self.rows is None
         self._probers: dict[float | None, Prober] = {}

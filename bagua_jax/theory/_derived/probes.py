@@ -125,8 +125,8 @@ class Prober:
             )
         for entry in np.flatnonzero(is_data & ~self.step.is_float)[:1]:
             raise NoPredictionError(
-                f"it is not linear. {self.step.name_of(entry)} holds integers that "
-                "depend on the gradients"
+                f"it is not linear. {self.step.name_of(int(entry))} holds integers "
+                "that depend on the gradients"
             )
 
 

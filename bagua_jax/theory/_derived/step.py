@@ -131,9 +131,9 @@ class Step:
         closed, second = jax.make_jaxpr(step, return_shape=True)(
             rate, hessians, first, x
         )
-        if [a.shape for a in closed.out_avals] != [
-            a.shape for a in self._init.out_avals
-        ]:
+        before: Any = self._init.out_avals
+        after: Any = closed.out_avals
+        if [a.shape for a in after] != [a.shape for a in before]:
             raise BrokenStepError(
                 "its updates or its new state have other shapes than the parameters "
                 f"and the state of init: {_change(first, second)}"

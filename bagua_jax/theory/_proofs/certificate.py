@@ -171,7 +171,7 @@ def _conditions(
     def mean_of_v(points: list[Point]) -> tuple[np.ndarray, np.ndarray]:
         forms = [p * rows.T @ matrices @ rows for p, rows, _ in points]
         values = [p * weights @ np.eye(size)[losses] for p, _, losses in points]
-        return np.sum(forms, 0), np.sum(values, 0)
+        return np.stack(forms).sum(0), np.stack(values).sum(0)
 
     now, now_values = mean_of_v([period.now])
     then, then_values = mean_of_v(period.ends)
@@ -237,4 +237,4 @@ def _solve(
         return None, -math.inf
     if x.value is None or margin.value is None:
         return None, -math.inf
-    return to_unknowns @ x.value, np.asarray(margin.value).item()
+    return to_unknowns @ np.asarray(x.value), np.asarray(margin.value).item()

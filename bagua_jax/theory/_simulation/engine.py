@@ -161,7 +161,7 @@ class Simulation:
         self._knobs = [np.broadcast_to(np.asarray(k, dtype), (count,)) for k in knobs]
         self._keys = jax.random.split(jax.random.key(seed), count)
         self._rng = np.random.default_rng([seed, count, steps])
-        self._is_noisy = np.asarray((losses.sigma > 0).any((1, 2)))
+        self._is_noisy = np.asarray((np.asarray(losses.sigma, float) > 0).any((1, 2)))
         room = max(1, _NUMBERS_PER_PART // max(1, losses.start[0].size * losses.work))
         self._part = _even_share(count, max(1, room // max(1, steps)))
         self._block = _even_share(steps + 1, room)

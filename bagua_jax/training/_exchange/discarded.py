@@ -17,7 +17,10 @@ from typing import Any
 import jax
 import numpy as np
 from jax.core import ShapedArray
-from jax.extend.core import ClosedJaxpr, Primitive
+from jax.extend.core import (
+    ClosedJaxpr,  # pyright: ignore[reportPrivateImportUsage]
+    Primitive,
+)
 from jax.interpreters import ad, batching, mlir, partial_eval
 
 from bagua_jax._internal import jaxprs, warning, wasted

@@ -15,7 +15,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import (
+    ClosedJaxpr,  # pyright: ignore[reportPrivateImportUsage]
+    JaxprEqn,
+)
 from jax.flatten_util import ravel_pytree
 
 from bagua_jax._internal import debugging, jaxprs

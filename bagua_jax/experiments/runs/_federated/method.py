@@ -13,7 +13,10 @@ from typing import NamedTuple
 import jax
 import numpy as np
 import optax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import (
+    ClosedJaxpr,  # pyright: ignore[reportPrivateImportUsage]
+    JaxprEqn,
+)
 
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.extra_args import accepting, extra_args

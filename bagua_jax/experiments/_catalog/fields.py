@@ -81,11 +81,12 @@ def _valid_values(hint: Any, limits: tuple[float, float] | None) -> str:
     """
     if typing.get_origin(hint) is Literal:
         return ", ".join(f"`{value}`" for value in typing.get_args(hint))
-    if typing.get_origin(hint) is typing.Union:  # a number, or words
-        parts = (_valid_values(x, limits) for x in typing.get_args(hint))
-        return ", or ".join(filter(None, parts))
-    if isinstance(hint, types.UnionType):
-        (hint, *_) = (x for x in typing.get_args(hint) if x is not type(None))
+    if typing.get_origin(hint) in (typing.Union, types.UnionType):
+        options = [x for x in typing.get_args(hint) if x is not type(None)]
+        if Literal in map(typing.get_origin, options):  # a number, or words
+            parts = (_valid_values(x, limits) for x in options)
+            return ", or ".join(filter(None, parts))
+        hint = options[0]
     if hint is bool:
         return "`true`, `false`"
     if limits is None:

@@ -5,7 +5,12 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
+from jax.extend.core import (
+    ClosedJaxpr,  # pyright: ignore[reportPrivateImportUsage]
+    Jaxpr,
+    Literal,
+    jaxpr_as_fun,
+)
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from bagua_jax._internal.jaxprs.forms import Body, called

@@ -106,7 +106,8 @@ def independent(caller: str, function: Callable[..., Any]) -> Callable[..., Any]
         if seeds := any(draws.from_shared_bits(closed, marks)):
             left = draws.from_shared_bits(closed, marks, seeds)
             # Integers may be raw keys in a state, whose draws are reseeded.
-            floats = [jnp.issubdtype(x.dtype, jnp.inexact) for x in closed.out_avals]
+            results = jax.tree.leaves(shapes)
+            floats = [jnp.issubdtype(x.dtype, jnp.inexact) for x in results]
             if any(map(operator.and_, left, floats)):
                 names.append("a generator that reads the bits of a key")
         if names:

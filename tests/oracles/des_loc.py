@@ -16,9 +16,9 @@ CASES = (
 )
 RUNS = {
     "": Run(
-        {"learning_rate": 0.1, "local_steps": 2, "nu_steps": 5, "b2": 0.9}
+        {"learning_rate": 0.1, "local_steps": 2, "nu_steps": 5, "b2": 0.95}
         | {"weight_decay": 0.05},
-        lambda p: oracle(0.1, (2, 6, 5), 0.9, 0.9, 1e-8, 0.05),
+        lambda p: oracle(0.1, (2, 6, 5), 0.9, 0.95, 1e-8, 0.05),
     ),
 }
 

@@ -17,9 +17,9 @@ CASES = (
 )
 RUNS = {
     "": Run(
-        {"learning_rate": 0.1, "warmup_steps": 12, "b2": 0.9, "eps": 1e-6}
+        {"learning_rate": 0.1, "warmup_steps": 12, "b2": 0.95, "eps": 1e-6}
         | {"bucket_bytes": 400, "revise_variance": False},
-        lambda p: oracle(0.1, p.buckets(400), 12, 0.9, 0.9, 1e-6),
+        lambda p: oracle(0.1, p.buckets(400), 12, 0.9, 0.95, 1e-6),
     ),
 }
 

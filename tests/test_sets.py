@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -142,6 +143,20 @@ def test_ci_has_every_oracle_and_every_stored_release(in_ci):
     assert LAST_RELEASE in releases
     for release in releases:
         assert any("test_stored_runs.py" in x and release in x for x in in_ci), release
+
+
+@pytest.mark.parametrize(
+    "cases",
+    [
+        r"test_each_primitive_matches.*-3-",
+        r"test_every_algorithm_bears.*late_loading",
+        r"test_every_algorithm_sends_its_stated_bytes",
+        r"test_measurement_agrees_with_prediction.* path",
+    ],
+)
+def test_ci_has_each_primitive_and_algorithm_of_the_main_comparisons(in_ci, cases):
+    wanted = {x for x in sets.is_in_ci if re.search(cases, x)}
+    assert len(wanted) >= 20 and wanted <= in_ci
 
 
 def test_ci_has_every_case_that_noticed_a_mutation(in_ci):

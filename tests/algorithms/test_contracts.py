@@ -1,5 +1,6 @@
 """Run the public contract checks on every algorithm of the registry."""
 
+import dataclasses
 import inspect
 import re
 
@@ -19,6 +20,7 @@ from bagua_jax import algorithms as alg
 AXIS = "workers"
 every_row = pytest.mark.parametrize("row", ROWS, ids=ids(ROWS))
 every_algorithm = pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
+COUNTED = [row for row in ROWS if row.sends]
 # The algorithms whose parameters are equal on all workers.
 EQUAL = [row for row in ONE_EACH if not row.own_params]
 
@@ -75,6 +77,13 @@ def test_every_algorithm_passes_check_algorithm(row):
         workers=[8],
         skip=skip,
     )
+
+
+@pytest.mark.parametrize("row", COUNTED, ids=ids(COUNTED))
+def test_every_algorithm_sends_its_stated_bytes_and_messages(row):
+    """This is the part of ``check_algorithm`` that CI runs for all rows."""
+    case = dataclasses.replace(row.case, sends=row.sends)
+    testing.algorithms.bytes_are_as_stated(case, 8)
 
 
 @pytest.mark.release_except("scaffnew-local_steps=3")

@@ -123,7 +123,6 @@ RIGHT = {
 }
 
 
-@pytest.mark.release_except("tracking, sgd")
 @pytest.mark.parametrize("name", WRONG)
 def test_a_chain_in_the_wrong_order_warns(name):
     tx, message = WRONG[name]
@@ -132,7 +131,6 @@ def test_a_chain_in_the_wrong_order_warns(name):
     assert said[0].filename == __file__
 
 
-@pytest.mark.release_except("others later")
 @pytest.mark.parametrize("name", RIGHT)
 def test_a_chain_in_the_right_order_is_silent(name):
     chex.assert_tree_shape_prefix(trace(RIGHT[name]), (N,))

@@ -114,6 +114,7 @@ def late_loss_of_a_worker(name):
 
 
 @pytest.mark.release_except(
+    "*-late_loading",
     "* rounding=stochastic)-late_loss_of_a_worker",
     "*-rank=1-momentum=0.5-late_loss_of_a_worker",
     "overlapped_push-staleness=2-late_loss_of_a_worker",

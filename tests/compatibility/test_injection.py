@@ -24,7 +24,6 @@ def injected_names(tx) -> set[str]:
     return set(jax.eval_shape(step, jnp.ones((8, 5))).hyperparams)
 
 
-@pytest.mark.release_except("d2")
 @pytest.mark.parametrize("row", ONE_EACH, ids=lambda row: row.algorithm)
 def test_no_later_argument_is_injected(row):
     """A new number must default to None: it would be traced, and change the state."""

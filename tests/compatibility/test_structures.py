@@ -94,7 +94,6 @@ def test_every_released_algorithm_is_still_there():
     assert len(NAMES) >= 50 and set(NAMES) <= set(REGISTRY)
 
 
-@pytest.mark.release_except("scaffold")
 @pytest.mark.parametrize("name", NAMES)
 def test_the_state_has_the_structure_of_every_release(name):
     for version, dtype, found, then in comparisons(structures.structure, "state", name):

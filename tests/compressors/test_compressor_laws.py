@@ -339,7 +339,7 @@ def test_zeros_decode_to_zeros(name):
         assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state))
 
 
-@pytest.mark.release_except("inf-mxfp4(rounding=nearest)")
+@pytest.mark.release_except("nan-*", "inf-mxfp4(rounding=nearest)")
 @every_row
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 def test_a_non_finite_element_gives_a_non_finite_output(name, bad):
@@ -426,7 +426,6 @@ def test_random_draws_depend_only_on_the_key(name):
     assert different > MANY // 2 if name in RANDOM else different == 1
 
 
-@pytest.mark.release_except("chain(randk*")
 @pytest.mark.parametrize("name", RANDOM)
 def test_random_compressors_refuse_a_missing_prng_key(name):
     c, x = ALL[name], jnp.ones(8)
@@ -475,7 +474,7 @@ def expected(name, x) -> np.ndarray:
     return ROWS[name].squared_error(x).sum(-1) / (x**2).sum(-1)
 
 
-@pytest.mark.release_except("7-natural_dithering(levels=5, norm=max, bucket=16)")
+@pytest.mark.release_except("7-*")
 @pytest.mark.parametrize("name", COMPUTED)
 @pytest.mark.parametrize("d", [1, 2, 3, 7, 16, 33])
 def test_expected_error_never_exceeds_the_stated_bound(name, d):
@@ -488,7 +487,6 @@ def test_expected_error_never_exceeds_the_stated_bound(name, d):
         assert found >= 0.7 * bound(name, d)
 
 
-@pytest.mark.release_except("block_topk(0.1, block=32)")
 @pytest.mark.parametrize(
     "name", [n for n in FIXED if "the mean over" not in ALL[n].facts.assumes]
 )

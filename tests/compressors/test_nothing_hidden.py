@@ -488,7 +488,6 @@ def test_the_jaxpr_check_finds_float_max_and_min_reductions():
     assert not float_extrema(jax.make_jaxpr(numerics.extrema)(jnp.ones(3)).jaxpr)
 
 
-@pytest.mark.release_except("mxfp4(rounding=nearest)")
 @every_compressor
 def test_no_compressor_reduces_floats_by_max(name):
     c = COMPRESSORS[name]

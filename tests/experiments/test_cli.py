@@ -248,7 +248,6 @@ def test_formulas_in_the_manual_contain_no_latex():
 # --- bad usage: exit status 2, a message with field and value, no traceback ---
 
 
-@pytest.mark.release_except("run demo --algorithms qadam-")
 @pytest.mark.parametrize(
     ("argv", "words"),
     [

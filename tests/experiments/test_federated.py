@@ -98,7 +98,6 @@ def test_the_downlink_is_what_a_client_missed_or_the_model(participation, messag
     assert cohorts.catching_up(run, message, 100) == pytest.approx(np.mean(costs), 0.02)
 
 
-@pytest.mark.release_except("gather_mean-8")
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 @pytest.mark.parametrize("name", ["c_lp_s", "gather_mean", "linear_mean", "ring_mean"])
 def test_every_compressed_mean_takes_the_weights(name, n):

@@ -32,9 +32,6 @@ LINES = {  # a command line: the flags in it that have no effect
 }
 
 
-@pytest.mark.release_except(
-    "launch -n 2 --restarts 1 --backoff 3 -- run demo", "* python x.py -n 2"
-)
 @pytest.mark.parametrize("line", LINES)
 def test_flags_without_an_effect_are_named(line):
     found = idle_flags.describe(line.split(), cli.parse(line.split()))

@@ -215,7 +215,10 @@ def test_a_missing_compiler_is_reported_once(lab, monkeypatch):
     algorithms = ["gradient_allreduce", "bytegrad"]
     status, _, err = plan(lab, "--cluster", "2x4:h100", algorithms=algorithms)
     assert status == 1
-    assert err.count("Install the extra bagua-jax[plan-gpu]") == 1
+    cure = (
+        "Install the extra bagua-jax[plan-gpu]" if sys.platform == "linux" else "Linux"
+    )
+    assert err.count(cure) == 1
 
 
 @pytest.mark.plan

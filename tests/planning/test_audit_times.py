@@ -270,6 +270,7 @@ def test_a_compiled_step_is_refused_and_a_missing_compiler_is_named(monkeypatch)
     compiled = jax.jit(jnp.sin).lower(1.0).compile()
     with pytest.raises(TypeError, match=r"Pass jax.jit\(step\).trace"):
         bagua_jax.audit(compiled, compiled, cluster="8:h100")
+    monkeypatch.setattr("platform.system", lambda: "Linux")
     monkeypatch.setitem(planning.compiling._PLUGINS, "cuda", ("no-such-plugin",))
     with pytest.raises(planning.MissingCompiler, match=r"audit: .*\[plan-gpu\]"):
         bagua_jax.audit(*steps(), cluster="8:h100")

@@ -188,7 +188,7 @@ def outputs(place, n):
     return everywhere(PLACES[place](n), program, {row: vectors(n, row) for row in rows})
 
 
-@pytest.mark.release_except("c_lp_s identity-3-simulate")
+@pytest.mark.release_except("*-3-simulate", "*-3-devices")
 @both_places
 @pytest.mark.parametrize("n", COUNTS)
 @pytest.mark.parametrize("row", ROWS)
@@ -575,7 +575,7 @@ def hierarchical(place, shape):
     return xs, everywhere(workers, program, xs)
 
 
-@pytest.mark.release_except("d_fp_s-shape3-devices")
+@pytest.mark.release_except("*-shape3-devices")
 @both_places
 @pytest.mark.parametrize("shape", PAIRS)
 @pytest.mark.parametrize("row", HIERARCHICAL)
@@ -855,7 +855,7 @@ def test_residuals_are_zero_outside_each_workers_own_shard(place, shape):
             assert errors.owner[k, own].any()
 
 
-@pytest.mark.release_except("4-linear_mean-simulate")
+@pytest.mark.release_except("4-*-simulate")
 @both_places
 @pytest.mark.parametrize("primitive", ["gather_mean", "linear_mean", "ring_mean"])
 @pytest.mark.parametrize("shape", [4, (2, 2)])

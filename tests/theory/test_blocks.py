@@ -76,7 +76,6 @@ def on_blocks(function):
     return clock._Run(None, None).body(body, [clock._Value(x)])[0].array
 
 
-@pytest.mark.release_except("padded rows")
 @pytest.mark.parametrize("name", KEPT_APART)
 def test_every_element_has_its_value_and_its_coordinate(name):
     with jax.enable_x64():

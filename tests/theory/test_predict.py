@@ -47,7 +47,6 @@ def has_closed_form(name, options, problem=PROBLEM, momentum=0.0) -> bool:
 COVERED_ROWS = [row for row in ROWS if has_closed_form(row.algorithm, row.options)]
 
 
-@pytest.mark.release_except("decentralized-combine=after")
 @pytest.mark.parametrize("row", COVERED_ROWS, ids=ids(COVERED_ROWS))
 def test_predicted_bytes_per_step_match_the_expected_traffic(row):
     """Predicted bytes equal ``row.sends``, which other tests check after compiling."""

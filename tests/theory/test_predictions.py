@@ -14,7 +14,7 @@ pytestmark = pytest.mark.quick
 QUICK = [name for name, row in ROWS.items() if row.quick]
 
 
-@pytest.mark.release_except("marina path")
+@pytest.mark.release_except("* path")
 @pytest.mark.parametrize("name", QUICK)
 def test_measurement_agrees_with_prediction(name):
     verdict = check(ROWS[name])

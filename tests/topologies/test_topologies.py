@@ -400,7 +400,6 @@ def test_topologies_are_hashable_values_of_python_numbers(row):
                 assert {type(i) for pair in send.pairs for i in pair} == {int}
 
 
-@pytest.mark.release_except("ring-lazy")
 @every_row
 def test_topologies_have_their_name_period_and_stochastic_weights(row):
     for topology in built(row):
@@ -429,7 +428,6 @@ def test_symmetry_is_as_stated(row):
     assert row.symmetric or not same
 
 
-@pytest.mark.release_except("from_matrix-de_bruijn")
 @every_row
 def test_every_topology_is_strongly_connected(row):
     for topology in built(row):
@@ -495,7 +493,6 @@ def test_contraction_is_the_second_eigenvalue_of_the_period(row):
             assert topology.contraction == expected, topology.n
 
 
-@pytest.mark.release_except("base_k-4")
 @every_row
 def test_exact_averaging_takes_the_expected_number_of_steps_or_never_happens(row):
     for topology in built(row):
@@ -514,7 +511,6 @@ def test_exact_averaging_takes_the_expected_number_of_steps_or_never_happens(row
         assert topology.steps_to(0) == (math.inf if found is None else found)
 
 
-@pytest.mark.release_except("from_matrix-columns")
 @every_row
 def test_steps_to_matches_brute_force_matrix_products(row):
     for topology in built(row)[::3]:
@@ -535,7 +531,6 @@ def test_steps_to_matches_brute_force_matrix_products(row):
         assert len(left) <= 1  # A path of 17 workers needs more than 1000 steps.
 
 
-@pytest.mark.release_except("base_k-3")
 @every_row
 def test_every_topology_passes_check_topology(row, devices):
     """Run the public check_topology, which covers simulation and devices."""

@@ -29,7 +29,7 @@ def normal(*shape):
     return np.float32(np.random.default_rng(0).normal(size=shape))
 
 
-@pytest.mark.release_except("6-2")
+@pytest.mark.release_except("6-3", "6-2")
 @pytest.mark.parametrize(("n", "devices"), [(2, 1), (6, 2), (6, 3), (24, 8)])
 def test_collectives_equal_numpy(n, devices):
     x, order = normal(n, 2 * n, n), np.random.default_rng(1).permutation(n)

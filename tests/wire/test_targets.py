@@ -96,7 +96,6 @@ def test_compare_finds_the_expected_compiler_changes_on_the_local_cpu(name):
     )
 
 
-@pytest.mark.release_except("8:h100-overlapped")
 @pytest.mark.parametrize("cluster, name", ELSEWHERE_ROWS)
 def test_compare_finds_the_expected_changes_in_stored_gpu_and_tpu_programs(
     cluster, name
@@ -106,7 +105,6 @@ def test_compare_finds_the_expected_changes_in_stored_gpu_and_tpu_programs(
     check(comparison, cluster, name, n)
 
 
-@pytest.mark.release_except("v5e:2x2-shift_bf16_as_f32")
 @pytest.mark.parametrize("cluster, name", ELSEWHERE_ROWS)
 def test_unchanged_collectives_keep_names_groups_and_weights(cluster, name):
     fn, n = program(name), WORKERS[cluster]

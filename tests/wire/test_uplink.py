@@ -123,7 +123,6 @@ def test_what_cannot_be_counted_is_unknown_and_names_a_cure():
     assert many[:2] == (DENSE / 4, None) and "gather_mean" in many.reason
 
 
-@pytest.mark.release_except("decentralized-topology=static_exponential")
 @pytest.mark.filterwarnings("ignore:.*nothing is compressed")
 @pytest.mark.parametrize("row", ROWS, ids=ids(ROWS))
 def test_both_links_of_every_algorithm_are_known(row):

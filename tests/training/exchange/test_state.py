@@ -69,7 +69,6 @@ def test_an_algorithm_gives_what_it_gives_in_a_program_of_one_worker(name):
     assert distance(found, jax.tree.map(lambda g: g[0], expected)) < 2e-3
 
 
-@pytest.mark.release_except("exact_diffusion")
 @pytest.mark.parametrize("name", [k for k in FIRST_ROWS if k not in GRADIENT_SIDE])
 def test_other_algorithms_are_refused_with_their_door(name):
     is_optimizer = alg.REGISTRY[name].placement == "optimizer"

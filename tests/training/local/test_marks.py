@@ -92,7 +92,6 @@ CASES = {
 }
 
 
-@pytest.mark.release_except("late predicate")
 @pytest.mark.parametrize("name", CASES)
 def test_a_leaf_is_stored_for_each_worker_if_and_only_if_it_can_differ(name):
     def train_step(state, x):

@@ -88,6 +88,20 @@ def test_a_schedule_is_a_learning_rate(lab):
         assert np.asarray(run.model()) == approx(due, 1e-5)
 
 
+def test_only_another_problem_is_trained_again(lab):
+    def summary(weight=1.0, start=1.0, labels=Y):
+        def loss(x, batch):
+            return weight * squares(x, batch)
+
+        problem = theory.from_loss(loss, np.full(2, start), (A, labels), 2)
+        return train(lab, problem)[0].summary
+
+    first = summary()
+    assert summary() == first  # with its measured time
+    others = summary(weight=2.0), summary(start=0.0), summary(labels=-Y)
+    assert len({x["eval/gap"] for x in (first, *others)}) == 4
+
+
 def test_what_contradicts_the_problem_is_said(lab):
     def loss(x, batch):
         return weight * squares(x, batch)

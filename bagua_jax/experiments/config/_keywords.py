@@ -27,7 +27,7 @@ _SWITCHES = {
 _FLAG = re.compile(
     r"""`[^`]*`|(?<!\w)'[^']*'|"[^"]*"|"""
     r"(?<![^\s(])--(?P<name>[a-z][a-z-]*(?:\.[a-z-]+)?)"
-    r"(?: (?P<number>\d+(?:\.\d+)?)| (?P<word>simulate|devices|FOLDER"
+    r"(?: (?P<number>\d+(?:\.\d+)?|SECONDS)| (?P<word>simulate|devices|FOLDER"
     r"|higher|lower|uplink|linear))?(?![\w/-])"
 )
 

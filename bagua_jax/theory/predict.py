@@ -130,6 +130,22 @@ def predict(
     for small learning rates. ``largest_learning_rate`` is an edge only for methods that
     rest at the optimum; the error of others may just keep growing beyond it.
 
+    Linearity is tested, not proved: with inputs of sizes from 1e-12 to 1e12, in the
+    first thousands of steps, at later steps that constants in the code suggest, on a
+    model of up to 4,000 parameters, and in float32 if the code has further operations
+    for that type. A graph that is drawn before training, such as ``random_matching``,
+    gives the exact result for that draw, with a warning unless you gave it a seed.
+    Random steps that depend on the draws of much earlier steps are refused.
+
+    Constants that are rounded to float32 can break a sum that a method conserves. If a
+    run then drifts away before it has converged, ``predict`` raises a ``ValueError``.
+    If it drifts within a million further steps, ``predict`` warns. ``trajectory`` shows
+    the drift in both cases.
+
+    If ``make`` needs its learning rate as a Python number, as in
+    ``float(learning_rate)`` or some schedules of optax, each value of the search is
+    compiled, which takes ten times as long.
+
     Args:
         algorithm: a name in the registry, an ``@algorithm`` function or a
             ``functools.partial`` of one, which is chained with SGD; or a function

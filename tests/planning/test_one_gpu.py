@@ -1,15 +1,20 @@
-"""The steps of every shipped config compile for one H100, down to machine code."""
+"""The steps of every shipped config compile for one H100.
+
+Machine code takes four times as long as XLA's optimization, so only the configs of the
+README are compiled that far.
+"""
 
 import dataclasses
-import functools
+from types import SimpleNamespace
 
+import jax
 import numpy as np
 import pytest
 
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config import _files, catalog
 from bagua_jax.experiments.runs import _federated
-from bagua_jax.experiments.runs._federated.epochs import Epochs
+from bagua_jax.experiments.runs._federated import epochs
 from bagua_jax.experiments.runs._training import devices, float64, program, stepping
 from bagua_jax.training._per_worker import convolutions
 
@@ -36,18 +41,18 @@ def with_local_data(task: str, folder) -> str:
 
 def lowered_steps(run, patch) -> list:
     """Prepare a run as the runner's loop does, and collect the programs of its step."""
-    found, compile_round = {}, Epochs._compile
+    found = {}
 
-    def record(function, *args):
-        found.setdefault(function, function.lower(*args))
-        return function(*args)
+    def recording_jit(function, **options):
+        jitted = jax.jit(function, **options)
 
-    def record_round(epochs, server):
-        for name in "_begin", "_local_step", "_hand_over", "_end":
-            setattr(epochs, name, functools.partial(record, getattr(epochs, name)))
-        compile_round(epochs, server)
+        def call(*args):
+            found.setdefault(function, jitted.lower(*args))
+            return jitted(*args)
 
-    patch.setattr(Epochs, "_compile", record_round)
+        return call
+
+    patch.setattr(epochs, "jax", SimpleNamespace(**vars(jax) | {"jit": recording_jit}))
     patch.setattr(stepping, "compile_once", lambda x, **_: found.update(step=x))
     patch.setattr(convolutions, "looped", lambda fn, n: fn)  # as on a GPU
     task, data = tasks.with_data(run.task, run.seed, run.workers)
@@ -77,5 +82,8 @@ def test_a_shipped_run_compiles(h100s, monkeypatch, tmp_path, name, k):
     )
     (run,) = catalog.resolve(config)
     with float64.if_asked(run):
-        compiled = [*map(compile_for_one_gpu, lowered_steps(run, monkeypatch))]
-    assert any("fusion(" in x.hlo for x in compiled)
+        programs = [
+            compile_for_one_gpu(step, to_machine_code=name in ("demo", "digits"))
+            for step in lowered_steps(run, monkeypatch)
+        ]
+    assert any("fusion(" in hlo for hlo in programs)

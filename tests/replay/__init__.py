@@ -168,8 +168,10 @@ def _require_equal_replicas(x: jax.Array) -> None:
         assert is_equal, f"replay: the replicas of a result {x.aval} differ"
 
 
-def compile_for_one_gpu(lowered: jax.stages.Lowered) -> planning.Compiled:
-    """Compile down to machine code; ``lowered`` was made with an installed replay."""
+def compile_for_one_gpu(lowered: jax.stages.Lowered, *, to_machine_code: bool) -> str:
+    """Return the optimized HLO of a program, lowered with a replay installed."""
     args, options = lowered._lowering.arguments
     for_gpu = _lower(*args, **options | {"lowering_platforms": ("cuda",)})
-    return planning.compile_lowered(for_gpu, planning.Cluster.parse("1:h100"))
+    if to_machine_code:
+        return planning.compile_lowered(for_gpu, planning.Cluster.parse("1:h100")).hlo
+    return _optimized(for_gpu, "1:h100")

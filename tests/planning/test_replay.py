@@ -41,6 +41,11 @@ def test_a_replay_sees_a_dropped_cast(h100s):
     assert cpu.tolist() == [1.0, 3.140625] and gpu.tolist() == x.tolist()
 
 
+def test_a_replay_passes_large_constants(agrees):
+    workers, x = Workers.devices(4), np.arange(4000, dtype=np.float32).reshape(4, -1)
+    agrees(workers.spmd(lambda row: row + x[0], workers.spec), x, within=1e-30)
+
+
 def test_a_replay_follows_layouts_views_and_groups(agrees):
     workers = Workers.devices((2, 2))
 
@@ -194,8 +199,8 @@ def test_every_algorithm(agrees, row, place):
 
     def train():
         state = first
-        for _ in range(24):
+        for _ in range(24):  # past the longest warm-up
             state = loop.step(state, targets)
         return state[0]
 
-    agrees(train, within=FLIPPED_CODES)
+    agrees(train, within=1e-4)

@@ -13,7 +13,7 @@ import pytest
 import bagua_jax
 from bagua_jax import Workers, algorithms, compressors
 from bagua_jax._internal.workarounds import rounding
-from bagua_jax.compressors.text import from_text
+from bagua_jax.experiments.config import catalog
 from benchmarks import gpu_results
 from benchmarks.gpu_results import AXIS, CAST, ROUNDINGS, TOLERANCE, distance
 
@@ -112,7 +112,7 @@ COMPRESSORS = [
 @pytest.mark.parametrize("name", COMPRESSORS)
 @PLACES
 def test_sent_plus_kept_is_the_input(h100s, record_property, name, place):
-    compressor, workers = from_text(name, compressors.REGISTRY, "test"), place(4)
+    compressor, workers = catalog.compressor(name), place(4)
     plans = {"all_gather": "worker"}
     if not jax.tree.leaves(compressor.init(VECTORS[0].ravel())):
         plans["scatter_reduce"] = "both"

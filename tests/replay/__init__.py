@@ -126,7 +126,8 @@ def _lower_for_gpus(lowered, compiled, kept: set[int]):
     """Lower a program again, with the shardings that the CPU's compiler has chosen."""
     (jaxpr, api, name, inputs, _, *rest), options = lowered.arguments
     chosen = dict(zip(sorted(kept), compiled._in_shardings, strict=True))
-    inputs = tuple(chosen.get(k, sharding) for k, sharding in enumerate(inputs))
+    first = len(lowered.const_args)  # jax 0.12 passes large constants before them
+    inputs = tuple(chosen.get(k, given) for k, given in enumerate(inputs, first))
     outputs = tuple(compiled._out_shardings)
     options = options | {"lowering_platforms": ("cuda",)}
     return _lower(jaxpr, api, name, inputs, outputs, *rest, **options)

@@ -18,6 +18,7 @@ _ARRAY = re.compile(r"(\w+)\[([\d,]*)\](?:\{([\d,]*)[^}]*\})?")
 _NOTES = re.compile(  # XLA prints them after all attributes that affect the result
     r", (metadata|backend_config|frontend_attributes|sharding|control-predecessors)=.*"
 )
+_ALIASES = re.compile(r", output_to_operand_aliasing=\{(.*?\))?\}")
 _GROUPED = "all-gather", "all-reduce", "reduce-scatter"
 _SOLVERS = {
     "cusolver_geqrf_ffi": "Qr",
@@ -106,6 +107,7 @@ class _Writer:
         if op in ("send", "recv", "async-update"):
             raise UntranslatableError(op)
         if op.endswith("-start"):
+            attributes = _ALIASES.sub("", attributes)
             self._started[name] = op.removesuffix("-start"), operands, attributes
             return
         if op.endswith("-done"):

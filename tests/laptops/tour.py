@@ -23,7 +23,7 @@ from IPython.core.interactiveshell import InteractiveShell
 def run_all(cells):
     for cell in cells:
         InteractiveShell.instance().run_cell(cell, store_history=True).raise_error()
-    return sorted(path.name[:4] for path in Path("runs/logistic/replaced").glob("*-s*"))
+    return sorted(path.name[:4] for path in Path("runs").glob("*/replaced/*-s*"))
 
 cells = {cells!a}
 assert run_all(cells) == run_all(cells) == []

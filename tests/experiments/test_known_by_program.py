@@ -5,11 +5,14 @@ import importlib
 import importlib.util
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import linen as nn
 
 from bagua_jax import experiments, theory
 from bagua_jax._internal.jaxprs import digests
@@ -19,7 +22,7 @@ from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments.config import _caches, catalog
 from bagua_jax.experiments.runs._training import sources, traced, verdicts
 from bagua_jax.experiments.runs._training.member import Member
-from bagua_jax.experiments.tasks import _fingerprint
+from bagua_jax.experiments.tasks import _fingerprint, from_model
 
 # Two steps at the rate 0.5 take the parameter to three quarters of y + target.
 STUDY = """
@@ -310,3 +313,13 @@ def test_problems_partials_and_schedules_repeat_only_their_runs(session, edit):
     repeated = [a != b for a, b in zip(first, train(**{edit: 2.0}), strict=True)]
     assert repeated == [edit != "cap", edit != "rate"]
     assert train() == first
+
+
+def test_a_task_of_a_model_follows_a_setting_of_its_initializer(lab):
+    start = SimpleNamespace(value=0.0)
+    net = nn.Dense(1, kernel_init=lambda _, shape, dtype: jnp.full(shape, start.value))
+    task = from_model(net, np.zeros((20, 1)), np.full((20, 1), 0.5))
+    config = {"steps": 1, "workers": 2, "batch_size": 2, "output": lab.root}
+    for start.value in (1.0, 5.0):
+        (run,) = experiments.run(config, task=task, algorithms=["gradient_allreduce"])
+        assert run.model()["kernel"] == start.value

@@ -1,5 +1,6 @@
 """Make a task from a model of flax linen, flax NNX or Equinox."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -9,6 +10,7 @@ from jax.core import Tracer
 
 from bagua_jax._internal import precision
 from bagua_jax._internal.warning import warn
+from bagua_jax.experiments.config import _caches
 from bagua_jax.experiments.tasks import _checks, _modules, _owners, _supervised
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
@@ -128,10 +130,25 @@ def from_model(
     )
 
 
+_jitted_inits: dict[Callable, Callable] = _caches.new()
+
+
 def _traced_once(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]:
-    """Reuse the trace of ``init``, which runs the model; eager calls stay eager."""
-    cached = jax.jit(init)
-    return lambda key: cached(key) if isinstance(key, Tracer) else init(key)
+    """Trace ``init``, which runs the model, once in a command; eager calls stay eager.
+
+    A setting of an initializer may be edited before the next command.
+    """
+
+    def call(key: jax.Array) -> Any:
+        return _jitted(init)(key) if isinstance(key, Tracer) else init(key)
+
+    return call
+
+
+def _jitted(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]:
+    if init not in _jitted_inits:  # a new function, of which JAX has no trace
+        _jitted_inits[init] = jax.jit(functools.partial(init))
+    return _jitted_inits[init]
 
 
 # --- data ---

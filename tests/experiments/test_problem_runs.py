@@ -154,3 +154,14 @@ def test_compare_takes_only_these_runs_and_returns_the_best(lab, capsys):
             experiments.compare(runs, **options)
     with pytest.raises(ConfigError, match="list of finished runs"):
         experiments.compare([runs])
+
+
+def test_compare_keeps_the_runs_from_before_and_after_an_edit(lab):
+    problem = theory.from_loss(squares, np.ones(2), (A, Y))
+    runs = []
+    for rate in (0.1, 0.01):
+        optimizer = {"name": "sgd", "learning_rate": optax.constant_schedule(rate)}
+        runs += train(lab, problem, optimizer=optimizer)
+    table = lab.root / "t.csv"
+    assert experiments.compare(runs, panel="steps", table=table) == runs
+    assert f"{SGD} (2)" in table.read_text("utf-8")

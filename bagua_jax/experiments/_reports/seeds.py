@@ -261,7 +261,11 @@ def _distinct_names(runs: Sequence[Finished]) -> list[str]:
                 label for label, name in zip(by, names, strict=True) if name in clashes
             }
         alike = [[i for i, own in enumerate(by) if own == clash] for clash in clashes]
-    return names
+    # Runs from before and after an edit have the same settings and folder.
+    return [
+        f"{name} ({names[:k].count(name) + 1})" if names.count(name) > 1 else name
+        for k, name in enumerate(names)
+    ]
 
 
 def short_name(key: str) -> str:

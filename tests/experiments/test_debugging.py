@@ -260,6 +260,14 @@ def test_a_state_that_changes_its_structure_is_named_by_its_field(way):
     assert "['last']" in said(error_of(way, forgets="structure"))
 
 
+def test_simulate_names_a_state_or_updates_of_another_form():
+    assert "state[0]['last'] is" in said(error_of(simulate, forgets="structure"))
+    gather = optax.stateless(lambda g, _: jax.lax.all_gather(g, "workers"))
+    run = functools.partial(theory.simulate, learning_rate=0.1, steps=3)
+    error = error_of(lambda: run(lambda rate: gather, problem()))
+    assert "updates must be like the parameters" in said(error)
+
+
 @pytest.mark.parametrize("way", WAYS)
 def test_a_forgotten_state_is_named(way):
     assert "must return" in said(error_of(way, forgets="state"))

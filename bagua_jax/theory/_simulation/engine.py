@@ -14,7 +14,7 @@ import numpy as np
 import optax
 from numpy.typing import ArrayLike
 
-from bagua_jax._internal import arguments
+from bagua_jax._internal import arguments, structures
 from bagua_jax._internal.extra_args import GradientFn, extra_args
 from bagua_jax._internal.jaxprs import draws
 from bagua_jax._internal.text.slow_loops import counted
@@ -281,9 +281,8 @@ class Simulation:
                 gradient, full = map(kept, losses.gradients(arrays, xi, key, t))
                 extra = extra_args(gradient, full)
                 updates, later = update(tx, gradient(x), state, x, extra)
-                return (t + 1, optax.apply_updates(x, updates), later), observe(
-                    x, state
-                )
+                _require_same_form(state, later)
+                return (t + 1, _updated(x, updates), later), observe(x, state)
 
             def block(carry, index):
                 jax.debug.callback(self._count_block, index)
@@ -324,3 +323,27 @@ def _has_nan(tree: Any) -> bool:
 def _even_share(total: int, most: int) -> int:
     """Return the size of the fewest equal parts that have at most this size."""
     return -(-total // -(-total // most))
+
+
+def _require_same_form(old: Any, new: Any) -> None:
+    """Name the field that a loop could not carry; JAX would only number it."""
+    if change := structures.change(old, new):
+        raise TypeError(
+            f"simulate: {change}. The step must keep the structure and the shapes of "
+            "init."
+        )
+
+
+def _updated(x: jax.Array, updates: Any) -> Any:
+    advice = (
+        "simulate: the updates must be like the parameters, which together are "
+        f"{structures.describe(x)}; got {structures.describe(updates)}."
+    )
+    try:
+        new: Any = optax.apply_updates(x, updates)
+    except (TypeError, ValueError) as error:
+        error.add_note(advice)
+        raise
+    if new.shape != x.shape:
+        raise TypeError(advice)
+    return new

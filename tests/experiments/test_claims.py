@@ -74,6 +74,8 @@ JUDGED = [
     ("text", "measured", "holds"), JUDGED, ids=[row[0] for row in JUDGED]
 )
 def test_a_claim_gives_the_expected_measured_value_and_verdict(text, measured, holds):
+    if sys.version_info >= (3, 14):  # the words are Python's
+        measured = measured.replace("float division", "division")
     assert judge(text) == Verdict(text, measured, holds)
 
 

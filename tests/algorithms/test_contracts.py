@@ -44,14 +44,11 @@ def marked(row):
 
 
 @pytest.mark.release_except(
-    "async_model_average-local_steps=2",
     "bytegrad",
-    "bytegrad-block=128",
     "decentralized",
     "demo-learning_rate=0.015-topk=2",
     "diloco-local_steps=3",
     "gradient_allreduce",
-    "low_precision_decentralized",
 )
 @pytest.mark.parametrize("row", [marked(row) for row in ROWS])
 def test_every_algorithm_passes_check_algorithm(row):

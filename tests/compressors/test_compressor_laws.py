@@ -339,7 +339,7 @@ def test_zeros_decode_to_zeros(name):
         assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state))
 
 
-@pytest.mark.release_except("nan-*", "inf-mxfp4(rounding=nearest)")
+@pytest.mark.release_except("inf-mxfp4(rounding=nearest)")
 @every_row
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 def test_a_non_finite_element_gives_a_non_finite_output(name, bad):

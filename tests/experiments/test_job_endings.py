@@ -185,6 +185,7 @@ def test_a_requeued_run_without_a_copy_has_seen_two_versions(command, monkeypatc
 # --- ends ---
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("fatal", "counts"),
     [

@@ -126,6 +126,7 @@ def test_generated_pages_include_the_new_algorithm(copy):
     assert re.search(r"strided +1\.75", listed)
 
 
+@pytest.mark.release
 def test_contract_tests_cover_the_new_algorithm(copy):
     shown = python(
         copy,

@@ -235,6 +235,7 @@ def test_predictions_are_exact_and_simulations_agree(name, batch_size, quick):
     assert_simulated(make, problem, errors)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["diana", "second gradient"])
 def test_estimates_have_honest_errors(name, quick):
     make, moments = make_extragradient, Moments(extragradient)

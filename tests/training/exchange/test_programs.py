@@ -472,6 +472,7 @@ def test_bfloat16_gradients_of_float32_parameters_travel_as_bfloat16(exchange):
     assert distance(step(*args), jax.jit(jax.value_and_grad(loss_fn))(*args)) < 0.01
 
 
+@pytest.mark.release
 @settings(max_examples=25)
 @given(
     st.lists(st.sampled_from(sorted(OPERATIONS)), min_size=2, max_size=7),

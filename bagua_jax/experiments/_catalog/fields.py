@@ -83,7 +83,7 @@ def _valid_values(hint: Any, limits: tuple[float, float] | None) -> str:
         return ", ".join(f"`{value}`" for value in typing.get_args(hint))
     if typing.get_origin(hint) in (typing.Union, types.UnionType):
         options = [x for x in typing.get_args(hint) if x is not type(None)]
-        if Literal in map(typing.get_origin, options):  # a number, or words
+        if any(typing.get_origin(x) is Literal for x in options):  # a number, or words
             parts = (_valid_values(x, limits) for x in options)
             return ", or ".join(filter(None, parts))
         hint = options[0]

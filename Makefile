@@ -118,7 +118,7 @@ data-tests: $(DATA)
 	JAX_PLATFORMS=cpu $(BIN)/pytest -q $(CASES) tests/experiments/test_data_recipes.py
 
 # With SET=ci, only the quick tests.
-test-oldest: export PIP_CONSTRAINT := .ci/oldest.txt
+test-oldest: export PIP_CONSTRAINT := $(CURDIR)/.ci/oldest.txt
 test-oldest:
 	@$(MAKE) --no-print-directory $(if $(filter ci,$(SET)),test,test-ci) PYTHON=python3.11 VENV=.venv-oldest
 ifneq ($(SET),ci)

@@ -16,27 +16,38 @@ RUNS = [
 
 
 # The tests cause this warning on purpose.
-@pytest.mark.filterwarnings("ignore:powersgd.* as one matrix")
+pytestmark = pytest.mark.filterwarnings("ignore:powersgd.* as one matrix")
+
+
 @pytest.mark.parametrize(("name", "run"), RUNS)
 def test_oracle(name, run):
-    """Compare with the reference under vmap and on devices.
+    assert_follows_its_oracle(name, run, "vmap", run.workers[0])
 
-    The test uses float64, so that rounding errors do not decide near-ties.
-    """
+
+# CI also runs every primitive on devices, and compiles every algorithm for them.
+@pytest.mark.release_except(
+    "adasum*", "choco_sgd*", "diana*", "local_sgd", "relay_sgd*"
+)
+@pytest.mark.parametrize(("name", "run"), RUNS)
+def test_oracle_on_devices(name, run):
+    assert_follows_its_oracle(name, run, "devices", run.workers[1])
+
+
+def assert_follows_its_oracle(name, run, place, n):
+    """Compare in float64, so that rounding errors do not decide near-ties."""
     entry, sgd = REGISTRY[name], optax.sgd(exact_problem(8).lr)
-    for place, n in zip(("vmap", "devices"), run.workers, strict=True):
-        problem = exact_problem(n)
-        with jax.enable_x64(True):
-            options = run.options(problem) if callable(run.options) else run.options
-            tx = entry.factory(**options, axis_name=AXIS)
-            if not entry.is_optimizer:
-                chain = [tx, sgd] if entry.placement == "gradient" else [sgd, tx]
-                tx = optax.chain(*chain)
-            assert_runs_as(
-                run.oracle(problem),
-                tx,
-                problem,
-                [place],
-                own=entry.own_params,
-                resample=run.resample,
-            )
+    problem = exact_problem(n)
+    with jax.enable_x64(True):
+        options = run.options(problem) if callable(run.options) else run.options
+        tx = entry.factory(**options, axis_name=AXIS)
+        if not entry.is_optimizer:
+            chain = [tx, sgd] if entry.placement == "gradient" else [sgd, tx]
+            tx = optax.chain(*chain)
+        assert_runs_as(
+            run.oracle(problem),
+            tx,
+            problem,
+            [place],
+            own=entry.own_params,
+            resample=run.resample,
+        )

@@ -52,6 +52,7 @@ def execute(cells: dict[str, str], folder: Path) -> dict[str, list]:
     return {name: cell.outputs for name, cell in zip(cells, book.cells, strict=True)}
 
 
+@pytest.mark.release
 def test_the_tutorial_with_its_edit(tmp_path):
     blocks = re.findall(r"```python\n(.*?)```", PAGE, re.S)
     model, method, theory, sweep, plot, predict = blocks

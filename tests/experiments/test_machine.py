@@ -41,6 +41,7 @@ print(faults())
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="mallopt is glibc's")
 def test_the_allocator_reuses_freed_memory():
     plain = {k: v for k, v in os.environ.items() if not k.startswith("MALLOC_")}
+    plain.pop("LD_PRELOAD", None)  # CI has another allocator
     default, kept = (
         int(subprocess.check_output([sys.executable, "-c", FAULTS, mode], env=plain))
         for mode in ("default", "keep")

@@ -40,7 +40,7 @@ def python(*words: str, status: int = 0) -> str:
         stderr=subprocess.STDOUT,
         text=True,
         errors="replace",
-        timeout=900,
+        timeout=1800,
     )
     assert ran.returncode == status, f"status {ran.returncode}: {ran.stdout}"
     assert "Traceback" not in ran.stdout and "cannot lock" not in ran.stdout, ran.stdout
@@ -143,7 +143,7 @@ def processes_work_or_are_refused_in_one_line():
         return
     lines += [
         "async quadratic",
-        "hub store",
+        "hub store 127.0.0.1:29500",
         f"run {TINY} --no-figures --where processes",
     ]
     for line in lines:

@@ -3,7 +3,8 @@
 - ``python`` blocks run separately, in a fresh process and an empty folder, with
   warnings as errors, on a machine that seems to have a GPU. They must print the
   ``text`` block that follows them, if there is one.
-- The added lines of ``diff`` blocks run after the first program, and must train.
+- The first ``diff`` block is applied to a plain step, and must save bytes. The added
+  lines of the others run after the first program, and must train.
 - ``bash`` and ``console`` blocks run line by line, in the order of the README, in one
   folder, with this environment's commands first on the path. Lines that set up a
   checkout (git, pip, make, ...) are not run but checked otherwise: see ``CHECKED``.
@@ -21,9 +22,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+import jax
+import numpy as np
+import optax
 import pytest
 from newcomer import environment
 
+import bagua_jax
+from bagua_jax.algorithms import bytegrad
 from bagua_jax.experiments import config
 
 ROOT = Path(__file__).parents[1]
@@ -216,6 +222,69 @@ def test_each_python_block_runs_as_a_standalone_script(block: Block, tmp_path: P
         assert output == expected
 
 
+PLAIN_STEP = """
+tx = optax.adam(1e-3)
+loss_fn = lambda params, batch: ((batch @ params - 1) ** 2).mean()
+def step(params, opt_state, batch):
+    grads = jax.grad(loss_fn)(params, batch)
+    grads = jax.lax.pmean(grads, "data")
+    updates, opt_state = tx.update(grads, opt_state, params)
+    return optax.apply_updates(params, updates), opt_state
+"""
+
+
+def patched(program: str, diff: str) -> str:
+    """Apply a diff whose hunks are separated by ``...``, keeping the indentation."""
+    for hunk in diff.split("  ...\n"):
+        lines = hunk.splitlines(keepends=True)
+        (indent,) = re.findall(rf"^( *){re.escape(lines[0][2:])}", program, re.M)
+        old = "".join(indent + line[2:] for line in lines if line[0] != "+")
+        new = "".join(indent + line[2:] for line in lines if line[0] != "-")
+        assert old in program
+        program = program.replace(old, new)
+    return program
+
+
+@pytest.mark.parametrize("loop", ["shard_map", "unchecked shard_map", "pmap"])
+def test_the_first_diff_sends_a_quarter_of_a_plain_steps_bytes(loop: str):
+    workers, size = 4, 8192
+    rows = np.random.default_rng(0).standard_normal((64, size), np.float32)
+
+    def train(program: str) -> tuple[float, float]:
+        names = {"jax": jax, "optax": optax, "bagua_jax": bagua_jax}
+        names["bytegrad"] = bytegrad
+        exec(program, names)
+        params = np.zeros(size, np.float32)
+        state = params, names["tx"].init(params)
+        if loop == "pmap":
+            step = jax.pmap(names["step"], "data")
+            state = jax.tree.map(lambda x: np.stack([x] * workers), state)
+            batch = rows.reshape(workers, -1, size)
+        else:
+            mapped = jax.shard_map(
+                names["step"],
+                mesh=jax.make_mesh(
+                    (workers,), ("data",), (jax.sharding.AxisType.Auto,)
+                ),
+                in_specs=(jax.P(), jax.P(), jax.P("data")),
+                out_specs=jax.P(),
+                check_vma=loop == "shard_map",
+            )
+            step = jax.jit(mapped)
+            batch = rows
+        sent = bagua_jax.wire.count(step.lower(*state, batch).compile())
+        params = np.asarray(step(*state, batch)[0]).reshape(-1, size)[0]
+        return sent.bytes_per_worker, names["loss_fn"](params, rows)
+
+    plain_bytes, plain_loss = train(PLAIN_STEP)
+    new_bytes, new_loss = train(patched(PLAIN_STEP, of("diff")[0].text))
+    all_reduce = 2 * (workers - 1) / workers * 4 * size
+    assert plain_bytes >= all_reduce
+    assert 0.25 < new_bytes / all_reduce < 0.27
+    assert plain_loss < 0.1  # from 1
+    assert new_loss == pytest.approx(plain_loss, rel=0.05)
+
+
 USER_OF_THE_DIFFS = """
 from functools import partial
 from bagua_jax.algorithms import diloco
@@ -232,7 +301,6 @@ def check(step, tx):
 
 sgd = optax.sgd(0.1)
 train_step = partial(any_step, jax.value_and_grad(loss_fn), sgd)
-{}
 worker_step = partial(any_step, bagua_jax.value_and_grad(loss_fn, "data"), tx)
 {}
 check(step, tx)
@@ -244,7 +312,7 @@ check(step, sgd)
 
 
 def test_the_three_ways_in_train(tmp_path: Path):
-    added = ["\n".join(re.findall(r"^\+ (.*)", x.text, re.M)) for x in of("diff")]
+    added = ["\n".join(re.findall(r"^\+ (.*)", x.text, re.M)) for x in of("diff")[1:]]
     assert len(added) == USER_OF_THE_DIFFS.count("{}")
     printed(of("python")[0].text + USER_OF_THE_DIFFS.format(*added), tmp_path)
 

@@ -108,7 +108,14 @@ def use_remainders(use: bool) -> None:
     For bfloat16 or float16 parameters, the state of an algorithm that keeps a model on
     each worker ends with a field ``remainder``. It holds the rounding errors, in four
     bytes per parameter. Version 0.3 had no such field. Without it the model is rounded
-    up or down in turn, so that small moves still add up on average.
+    up or down in turn, so that small moves still add up on average, but each element
+    gets noise, as in stochastic rounding. ``d2``, ``exact_diffusion`` and ``relay_sgd``
+    do not count steps, so they can then lose a small update that is exactly constant.
+
+    An old pickle, a state built directly from its class, and a custom state that is not
+    a ``NamedTuple`` also lack the field; :func:`upgrade` adds it, filled with zeros.
+    The field is worker-local. With the spec ``P()`` it stays zero, and the model is
+    rounded as if it were absent.
 
     The same switch removes the field ``residual`` of ``exact_diffusion``, ``d2``,
     ``choco_sgd`` and ``gradient_tracking``, which they have for every dtype since

@@ -1,4 +1,4 @@
-"""Test that each recipe in docs/recipes matches plain JAX and changes few lines."""
+"""Each recipe in docs/recipes saves bytes, and otherwise matches plain JAX."""
 
 import os
 import re
@@ -7,55 +7,63 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 import jax
 import numpy as np
 import pytest
 
+from bagua_jax import algorithms, compressors, wire
+
 ROOT = Path(__file__).parents[1]
 FOLDER = ROOT / "docs" / "recipes"
 PAGE = runpy.run_path(str(FOLDER / "__main__.py"), run_name="recipes")
-# The edits that the page recommends for algorithms with per-worker state.
-CURES = {
-    "shard_map": [
-        (
-            r"@jax.jit\n@jax.shard_map\(.*\)\n",
-            '@bagua_jax.data_parallel(mesh, axis="data")\n',
-        )
-    ],
-}
+# The callee in a recipe's call of its compiled step.
+STEP = (
+    r"(?<!def )\b(\w*step|train|improve|jax.pmap\(learn.*\))(?=\((state|model|params),)"
+)
+
+
+class Run(NamedTuple):
+    losses: np.ndarray
+    sent: np.ndarray  # the bytes per worker of each compiled step
 
 
 def text_of(name: str) -> str:
     return (FOLDER / f"{name}.py").read_text(encoding="utf-8")
 
 
-def run(program: str) -> np.ndarray:
-    """Run a program, and return the losses that it has measured."""
-    found: dict = {"__name__": "recipe"}
-    exec(compile(program, "recipe", "exec"), found)
-    return np.array(found["losses"])
+def run(program: str) -> Run:
+    """Run a program, and count the bytes of each step at its first call."""
+    sent = {}
+
+    def counted(step):
+        def call(*args):
+            if step not in sent:
+                compiled = step.lower(*args).compile()
+                compiled = getattr(compiled, "compiled", compiled)  # NNX and Equinox
+                sent[step] = wire.count(compiled).bytes_per_worker
+            return step(*args)
+
+        return call
+
+    found = {
+        "counted": counted,
+        "__name__": "recipe",
+        "gradient_allreduce": algorithms.gradient_allreduce,
+        "identity": compressors.identity,
+    }
+    exec(compile(re.sub(STEP, r"counted(\1)", program), "recipe", "exec"), found)
+    return Run(np.array(found["losses"]), np.array([*sent.values()]))
 
 
-def with_8_bits(name: str) -> str | None:
-    """Return the program with 8 bits, and error feedback if it keeps the state."""
-    program = text_of(name)
-    if "identity()" in program:
-        program = program.replace("identity()", "blockwise(8, 128, keep_zero=True)")
-        return program.replace("import identity", "import blockwise")
-    exact = 'gradient_allreduce(axis_name="data")'
-    if exact not in program:
-        return None
-    has_state = "exchange=" not in program or "state=" in program
-    feedback = "both" if has_state else "none"
-    program = program.replace(
-        exact, f'bytegrad(axis_name="data", error_feedback="{feedback}")'
+def uncompressed(program: str) -> str:
+    """Make the edits that the pages recommend for checking the losses."""
+    program = program.replace("blockwise(8, 128, keep_zero=True)", "identity()")
+    program = re.sub(
+        r"bytegrad(\(.*), block=128[^)]*", r"gradient_allreduce\1", program
     )
-    program = program.replace("import gradient_allreduce", "import bytegrad")
-    for old, new in CURES.get(name, []):
-        program, found = re.subn(old if "\\" in old else re.escape(old), new, program)
-        assert found == 1, old
-    return program
+    return program.replace("local_steps=5", "local_steps=1")
 
 
 def test_the_recipes_page_is_up_to_date_and_lists_every_program():
@@ -73,7 +81,7 @@ def test_the_recipes_page_is_up_to_date_and_lists_every_program():
 @pytest.mark.release_except("jit", "nnx", "fsdp", "pmap_reinforcement")
 @pytest.mark.parametrize("name", [x for x in PAGE["ORDER"] if x != "gpt2"])
 def test_recipe_matches_the_plain_program(name, monkeypatch):
-    """Losses match at every step up to rounding, and stay close with quantization."""
+    """A recipe saves bytes at similar losses. Uncompressed, its losses are equal."""
     if name == "equinox_module":
         pytest.importorskip("equinox")
     if name == "nnx":
@@ -86,16 +94,23 @@ def test_recipe_matches_the_plain_program(name, monkeypatch):
 
     plain = PAGE["plain"](program)
     assert "bagua" not in plain and "algorithms" not in plain
-    expected = run(plain)
+    expected = run(plain).losses
     assert expected[-1] < expected[0] / 1.5
     # The rounding of float16 sums depends on how the batch is split.
     rtol = 2e-3 if name == "mixed_precision" else 1e-5
-    np.testing.assert_allclose(run(program), expected, rtol=rtol)
+    exact = run(uncompressed(program))
+    np.testing.assert_allclose(exact.losses, expected, rtol=rtol)
 
-    if quantized := with_8_bits(name):
-        # A slightly different policy collects different rewards.
-        rtol = 0.15 if name == "reinforcement" else 0.02
-        np.testing.assert_allclose(run(quantized), expected, rtol=rtol)
+    losses, sent = run(program)
+    assert len(sent) == ways
+    np.testing.assert_array_less(sent, 0.5 * exact.sent)  # tiny arrays are padded
+    if "local_steps" in program:
+        # The last 20 losses belong to the workers' own models.
+        assert losses[-1] < 1.3 * expected[-1]
+        losses, expected = losses[:-20], expected[:-20]
+    # A slightly different policy collects different rewards.
+    rtol = 0.3 if "reinforcement" in name else 0.03
+    np.testing.assert_allclose(losses, expected, rtol=rtol)
 
 
 @pytest.mark.release
@@ -121,8 +136,10 @@ def test_gpt2_matches_the_plain_program(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "argv", ["recipe", str(tmp_path / "book.txt")])
     assert 1 <= PAGE["count"](program) <= 5
     with jax.numpy_rank_promotion("allow"):
-        expected = run(PAGE["plain"](program))
-        np.testing.assert_allclose(run(program), expected, rtol=1e-5)
+        plain = run(PAGE["plain"](program))
+        losses, sent = run(program)
+    np.testing.assert_allclose(losses, plain.losses, rtol=0.01)
+    assert sent.item() < 0.3 * plain.sent.item()
 
 
 @pytest.mark.release
@@ -151,6 +168,6 @@ def test_the_two_processes_recipe_prints_the_losses_of_the_plain_program(monkeyp
         for process in started:
             process.kill()
     monkeypatch.setattr(sys, "argv", ["recipe"])
-    losses = run(PAGE["plain"](text_of("two_processes")))
+    losses = run(PAGE["plain"](text_of("two_processes"))).losses
     line = f"loss {losses[0]:.3f}, then {losses[-1]:.3f}"
     assert all(line in text for text in said), said

@@ -11,12 +11,12 @@ import numpy as np
 import optax
 
 from bagua_jax import Workers, accumulate, spread, value_and_grad  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.algorithms import bytegrad  # new
 
 mesh = jax.make_mesh((4,), ("data",))
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-tx = optax.chain(gradient_allreduce(axis_name="data"), tx)  # new
+tx = optax.chain(bytegrad(axis_name="data", block=128), tx)  # new
 # was: tx = optax.MultiSteps(tx, 4)
 tx = spread(accumulate(tx, 4), workers)
 

@@ -9,12 +9,12 @@ import optax
 import orbax.checkpoint as ocp
 
 from bagua_jax import Workers, exchange_state, value_and_grad  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.algorithms import bytegrad  # new
 
 mesh = jax.make_mesh((4,), ("data",))
 tx = optax.sgd(0.1)
 workers = Workers.on(mesh, "data")  # new
-exact = gradient_allreduce(axis_name="data")  # new
+exchange = bytegrad(axis_name="data", block=128, error_feedback="both")  # new
 
 
 def loss_fn(params, x, y):
@@ -23,18 +23,18 @@ def loss_fn(params, x, y):
 
 @jax.jit
 def train_step(state, x, y):
-    params, opt_state, kept = state
-    take = value_and_grad(loss_fn, workers, exchange=exact, state=kept)  # new
+    params, opt_state, feedback = state
+    grad_fn = value_and_grad(loss_fn, workers, exchange=exchange, state=feedback)  # new
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, x, y)
-    loss, grads, kept = take(params, x, y)
+    loss, grads, feedback = grad_fn(params, x, y)
     updates, opt_state = tx.update(grads, opt_state, params)
-    return (optax.apply_updates(params, updates), opt_state, kept), loss
+    return (optax.apply_updates(params, updates), opt_state, feedback), loss
 
 
 rng = np.random.default_rng(0)
 params = {"in": jnp.float32(rng.normal(size=(8, 32)) / 3), "out": jnp.zeros(32)}
 # was: state = params, tx.init(params), {}
-state = params, tx.init(params), exchange_state(exact, workers, params)
+state = params, tx.init(params), exchange_state(exchange, workers, params)
 losses = []
 checkpointer = ocp.StandardCheckpointer()
 with tempfile.TemporaryDirectory() as folder:

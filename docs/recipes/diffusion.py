@@ -8,12 +8,12 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, value_and_grad  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.compressors import blockwise  # new
 
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 tx = optax.adam(3e-3)
 workers = Workers.on(mesh, "data")  # new
-exact = gradient_allreduce(axis_name="data")  # new
+codec = blockwise(8, 128, keep_zero=True)  # new
 
 
 def loss_fn(params, images, key):
@@ -30,7 +30,7 @@ def loss_fn(params, images, key):
 def train_step(state, images, key):
     params, opt_state = state
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, images, key)
-    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(params, images, key)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=codec)(params, images, key)
     updates, opt_state = tx.update(grads, opt_state, params)
     return (optax.apply_updates(params, updates), opt_state), loss
 

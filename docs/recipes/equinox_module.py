@@ -9,12 +9,12 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, value_and_grad  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.compressors import blockwise  # new
 
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-exact = gradient_allreduce(axis_name="data")  # new
+codec = blockwise(8, 128, keep_zero=True)  # new
 
 
 def loss_fn(model, x, y):
@@ -24,7 +24,7 @@ def loss_fn(model, x, y):
 @eqx.filter_jit
 def train_step(model, opt_state, x, y):
     # was: loss, grads = eqx.filter_value_and_grad(loss_fn)(model, x, y)
-    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(model, x, y)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=codec)(model, x, y)
     params = eqx.filter(model, eqx.is_inexact_array)
     updates, opt_state = tx.update(grads, opt_state, params)
     return eqx.apply_updates(model, updates), opt_state, loss

@@ -1,4 +1,7 @@
-"""Local steps and gossip."""
+"""Local steps and gossip.
+
+Workers average their models every fifth step. `local_steps=1` gives the plain losses.
+"""
 
 import tempfile
 
@@ -13,7 +16,7 @@ from bagua_jax.algorithms import local_sgd  # new
 mesh = jax.make_mesh((4,), ("data",), axis_types=(jax.sharding.AxisType.Auto,))
 tx = optax.sgd(0.1)
 workers = Workers.on(mesh, "data")  # new
-average = local_sgd(axis_name="data", local_steps=1)  # new
+average = local_sgd(axis_name="data", local_steps=5)  # new
 
 
 def loss_fn(params, x, y):

@@ -11,12 +11,12 @@ import optax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, value_and_grad  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.compressors import blockwise  # new
 
 mesh = jax.make_mesh((2, 4), ("model", "data"))  # axes are explicit by default
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-exact = gradient_allreduce(axis_name="data")  # new
+codec = blockwise(8, 128, keep_zero=True)  # new
 
 
 def loss_fn(params, x, y):
@@ -27,7 +27,7 @@ def loss_fn(params, x, y):
 def train_step(state, x, y):
     params, opt_state = state
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, x, y)
-    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(params, x, y)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=codec)(params, x, y)
     updates, opt_state = tx.update(grads, opt_state, params)
     return (optax.apply_updates(params, updates), opt_state), loss
 

@@ -1,6 +1,6 @@
 """FSDP: parameters sharded over the workers.
 
-Replace `identity()` by a compressor, for [gradients and weights](#sharded-parameters).
+It compresses both [gradients and weights](#sharded-parameters).
 """
 
 import jax
@@ -11,7 +11,7 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, value_and_grad  # new
-from bagua_jax.compressors import identity  # new
+from bagua_jax.compressors import blockwise  # new
 
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 shardings = {
@@ -20,7 +20,8 @@ shardings = {
 }
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-fsdp = dict(exchange=identity(), gather_weights=identity(), shardings=shardings)  # new
+codec = blockwise(8, 128, keep_zero=True)  # new
+fsdp = dict(exchange=codec, gather_weights=codec, shardings=shardings)  # new
 
 
 def loss_fn(params, x, y):

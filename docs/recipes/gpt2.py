@@ -1,7 +1,7 @@
 """GPT-2 from Hugging Face, fine-tuned on a text.
 
 `pip install tokenizers safetensors`, then `python docs/recipes/gpt2.py BOOK.txt`. It
-downloads the weights. To compress, pass `exchange=blockwise(8, 128, keep_zero=True)`.
+downloads the weights.
 """
 
 import sys
@@ -18,13 +18,13 @@ from safetensors.numpy import load_file
 from tokenizers import Tokenizer
 
 from bagua_jax import Workers, value_and_grad  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.compressors import blockwise  # new
 
 MODEL, LAYERS, HEADS, LENGTH, BATCH = "distilbert/distilgpt2", 6, 12, 64, 8
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 tx = optax.adam(1e-5)
 workers = Workers.on(mesh, "data")  # new
-exact = gradient_allreduce(axis_name="data")  # new
+codec = blockwise(8, 128, keep_zero=True)  # new
 
 
 def loss_fn(w, tokens, key):
@@ -51,7 +51,7 @@ def loss_fn(w, tokens, key):
 @jax.jit
 def train_step(params, opt_state, tokens, key):
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, tokens, key)
-    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(params, tokens, key)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=codec)(params, tokens, key)
     updates, opt_state = tx.update(grads, opt_state, params)
     return optax.apply_updates(params, updates), opt_state, loss
 

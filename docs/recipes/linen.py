@@ -10,13 +10,13 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, value_and_grad  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.compressors import blockwise  # new
 
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 model = nn.Sequential([nn.Dense(32), nn.tanh, nn.Dense(1)])
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-exact = gradient_allreduce(axis_name="data")  # new
+codec = blockwise(8, 128, keep_zero=True)  # new
 
 
 @jax.jit
@@ -25,7 +25,7 @@ def train_step(state, x, y):
         return jnp.mean((state.apply_fn(params, x)[:, 0] - y) ** 2)
 
     # was: loss, grads = jax.value_and_grad(loss_fn)(state.params)
-    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(state.params)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=codec)(state.params)
     return state.apply_gradients(grads=grads), loss
 
 

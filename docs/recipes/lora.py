@@ -12,8 +12,8 @@ import numpy as np
 import optax
 
 from bagua_jax import Workers, local_training, value_and_grad  # new
-from bagua_jax.algorithms import gradient_allreduce, local_sgd  # new
-from bagua_jax.compressors import identity  # new
+from bagua_jax.algorithms import bytegrad, gradient_allreduce, local_sgd  # new
+from bagua_jax.compressors import blockwise  # new
 
 mesh = jax.make_mesh((4,), ("data",), (jax.sharding.AxisType.Auto,))
 workers = Workers.on(mesh, "data")  # new
@@ -27,9 +27,9 @@ def loss_fn(params, x):
     return jnp.mean((hidden @ base["out"] - x.mean(1)) ** 2)
 
 
-def train_step(take, tx, state, x):
+def train_step(grad_fn, tx, state, x):
     params, opt_state = state
-    loss, grads = take(params, x)
+    loss, grads = grad_fn(params, x)
     updates, opt_state = tx.update(grads, opt_state, params)
     return (optax.apply_updates(params, updates), opt_state), loss[None]
 
@@ -52,14 +52,15 @@ plain = jax.jit(functools.partial(train_step, jax.value_and_grad(loss_fn), tx))
 
 # 1. exchange=: a compressor leaves out the gradients that the optimizer discards.
 # With an algorithm, the loss needs base = jax.lax.stop_gradient(params["base"]).
-# was: take = jax.value_and_grad(loss_fn)
-take = value_and_grad(loss_fn, workers, exchange=identity())
-losses = train(jax.jit(functools.partial(train_step, take, tx)), tx)
+# was: grad_fn = jax.value_and_grad(loss_fn)
+grad_fn = value_and_grad(loss_fn, workers, exchange=blockwise(8, 128, keep_zero=True))
+losses = train(jax.jit(functools.partial(train_step, grad_fn, tx)), tx)
 
 # 2. A chain: put your algorithm under "on". The base keeps the exact mean, which is
 # never computed, because the optimizer discards it.
-exact = gradient_allreduce(axis_name="data")  # new
-chain = optax.chain(optax.partition({"on": exact, "off": exact}, labels), tx)  # new
+on = bytegrad(axis_name="data", block=128)  # new
+off = gradient_allreduce(axis_name="data")  # new
+chain = optax.chain(optax.partition({"on": on, "off": off}, labels), tx)  # new
 own = functools.partial(train_step, value_and_grad(loss_fn, "data"), chain)  # new
 specs = jax.P(), jax.P("data")  # new
 step = jax.jit(jax.shard_map(own, mesh=mesh, in_specs=specs, out_specs=specs))  # new
@@ -67,7 +68,7 @@ step = jax.jit(jax.shard_map(own, mesh=mesh, in_specs=specs, out_specs=specs))  
 losses += train(step, chain)
 
 # 3. local_training: params= selects the adapters.
-average = local_sgd(axis_name="data", local_steps=1)  # new
+average = local_sgd(axis_name="data", local_steps=5)  # new
 # was: step = plain
 step = local_training(plain, average, workers, params=lambda state: state[0]["lora"])
 losses += train(step, tx)

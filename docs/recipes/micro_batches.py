@@ -12,12 +12,12 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, exchanged  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.compressors import blockwise  # new
 
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-exact = gradient_allreduce(axis_name="data")  # new
+codec = blockwise(8, 128, keep_zero=True)  # new
 
 
 def loss_fn(params, x, y):
@@ -37,7 +37,7 @@ def accumulated(params, xs, ys):
 def train_step(state, xs, ys):
     params, opt_state = state
     # was: loss, grads = accumulated(params, xs, ys)
-    loss, grads = exchanged(accumulated, workers, exchange=exact)(params, xs, ys)
+    loss, grads = exchanged(accumulated, workers, exchange=codec)(params, xs, ys)
     updates, opt_state = tx.update(grads, opt_state, params)
     return (optax.apply_updates(params, updates), opt_state), loss
 

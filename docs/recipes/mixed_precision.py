@@ -6,11 +6,11 @@ import numpy as np
 import optax
 
 from bagua_jax import Workers, value_and_grad  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.compressors import blockwise  # new
 
 mesh = jax.make_mesh((4,), ("data",))
 workers = Workers.on(mesh, "data")  # new
-exact = gradient_allreduce(axis_name="data")  # new
+codec = blockwise(8, 128, keep_zero=True)  # new
 tx = optax.apply_if_finite(optax.sgd(0.1), 5)
 SCALE = 2.0**10
 
@@ -25,7 +25,7 @@ def loss_fn(params, x, y):
 def train_step(state, x, y):
     params, opt_state = state
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, x, y)
-    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(params, x, y)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=codec)(params, x, y)
     grads = jax.tree.map(lambda g: g / SCALE, grads)
     updates, opt_state = tx.update(grads, opt_state, params)
     return (optax.apply_updates(params, updates), opt_state), loss / SCALE

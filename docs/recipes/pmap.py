@@ -10,10 +10,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.algorithms import bytegrad  # new
 
 # was: tx = optax.sgd(0.1, momentum=0.9)
-tx = optax.chain(gradient_allreduce(axis_name="data"), optax.sgd(0.1, momentum=0.9))
+tx = optax.chain(bytegrad(axis_name="data", block=128), optax.sgd(0.1, momentum=0.9))
 
 
 def loss_fn(params, x, y):

@@ -1,18 +1,17 @@
 """Reinforcement learning with `vmap` inside `pmap`.
 
-Name the devices' axis first, and remove both `pmean` calls of the gradients. Keep those
-of observation statistics. Give each optimizer, such as a critic's, its own chain.
-For 8 bits, use `bytegrad(..., block=128)`.
+Name the devices' axis first, and remove both `pmean` calls of the gradients. Keep them
+for observation statistics. Give each optimizer, such as a critic's, its own chain.
 """
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.algorithms import bytegrad  # new
 
 # was: tx = optax.adam(0.02)
-tx = optax.chain(gradient_allreduce(axis_name=("device", "batch")), optax.adam(0.02))
+tx = optax.chain(bytegrad(axis_name=("device", "batch"), block=128), optax.adam(0.02))
 
 
 def loss_fn(params, key):  # REINFORCE in 32 environments

@@ -9,12 +9,12 @@ import optax
 from jax.sharding import AxisType
 
 from bagua_jax import Workers, value_and_grad  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.compressors import blockwise  # new
 
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 tx = optax.adam(1e-2)
 workers = Workers.on(mesh, "data")  # new
-exact = gradient_allreduce(axis_name="data")  # new
+codec = blockwise(8, 128, keep_zero=True)  # new
 
 
 def log_policy(params, seen):
@@ -40,7 +40,7 @@ def improve(state, key):
     reward = jnp.take_along_axis(seen, action[:, None], 1)[:, 0]  # the chosen feature
     batch = seen, action, before, reward
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, *batch)
-    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(params, *batch)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=codec)(params, *batch)
     updates, opt_state = tx.update(grads, opt_state, params)
     return (optax.apply_updates(params, updates), opt_state), reward.mean()
 

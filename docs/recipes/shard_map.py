@@ -12,11 +12,11 @@ from jax.sharding import AxisType
 from jax.sharding import PartitionSpec as P
 
 import bagua_jax  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax.algorithms import bytegrad  # new
 
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 # was: tx = optax.sgd(0.1, momentum=0.9)
-tx = optax.chain(gradient_allreduce(axis_name="data"), optax.sgd(0.1, momentum=0.9))
+tx = optax.chain(bytegrad(axis_name="data", block=128), optax.sgd(0.1, momentum=0.9))
 
 
 def loss_fn(params, x, y):

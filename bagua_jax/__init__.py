@@ -4,9 +4,9 @@ Each function in ``bagua_jax.algorithms`` is an optax transform that lets worker
 communicate less. To use one in a jitted step over sharded arrays::
 
     workers = bagua_jax.Workers.on(mesh, "data")  # the mesh axis of the batch
-    exchange = bagua_jax.algorithms.bytegrad(axis_name="data")
-    take = bagua_jax.value_and_grad(loss_fn, workers, exchange=exchange)
-    loss, grads = take(params, batch)
+    exchange = bagua_jax.algorithms.bytegrad(axis_name="data", block=128)
+    grad_fn = bagua_jax.value_and_grad(loss_fn, workers, exchange=exchange)
+    loss, grads = grad_fn(params, batch)
 
 For local steps and gossip, wrap the whole step in :func:`local_training`.
 ``Workers.simulate`` runs many workers on one device, ``wire.count`` counts the bytes of
@@ -181,4 +181,6 @@ def __getattr__(name: str) -> "Any":
 
 def __dir__() -> list[str]:
     """List the public names, for tab completion and ``help``."""
-    return sorted(["__version__", *__all__])
+    # These stay out of `__all__`, so that `import *` binds the names it always has.
+    modules = "aggregators", "entries", "experiments", "saving"
+    return sorted(["__version__", *__all__, *modules])

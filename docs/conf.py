@@ -24,6 +24,7 @@ extensions = [
     "sphinx.ext.autosummary",
     "sphinx.ext.mathjax",
     "sphinx.ext.napoleon",
+    "sphinx.ext.viewcode",
     "sphinx_copybutton",
 ]
 root_doc = "README"
@@ -76,7 +77,10 @@ copybutton_prompt_text, copybutton_prompt_is_regexp = r">>> |\.\.\. ", True
 
 autosummary_ignore_module_all = False
 autodoc_member_order = "bysource"
-autodoc_typehints = "signature"
+autodoc_typehints = (
+    "none"  # each entry describes its arguments, and links to its source
+)
+python_maximum_signature_line_length = 80  # longer ones get a line per argument
 autodoc_preserve_defaults = True
 napoleon_numpy_docstring = False
 napoleon_use_ivar = True  # otherwise a NamedTuple's attributes are listed twice
@@ -85,6 +89,7 @@ napoleon_custom_sections = [
     "State",
     "Theory",
     "Randomness",
+    "Requirements",
     "Differences from the original",
     "Differences from the paper",
     "Differences from the papers",
@@ -94,10 +99,21 @@ napoleon_custom_sections = [
 ]
 
 
+API_PAGE = Path(__file__).with_name("api.md").read_text("utf-8")
+
+
+def put_common_names_first() -> None:
+    """Begin each module's page with the functions that the table of api.md names."""
+    for module, name in reversed(
+        re.findall(r"[~<](bagua_jax\.[\w.]+)\.(\w+)", API_PAGE)
+    ):
+        names = getattr(importlib.import_module(module), "__all__", [])
+        names.sort(key=name.__ne__)
+
+
 def described_before() -> dict[str, str]:
     """For each API page, list the names that an earlier page already describes."""
-    text = Path(__file__).with_name("api.md").read_text("utf-8")
-    listed = re.findall(r"^   (bagua_jax[\w.]*)$", text, re.MULTILINE)
+    listed = re.findall(r"^   (bagua_jax[\w.]*)$", API_PAGE, re.MULTILINE)
     pages = dict.fromkeys(importlib.import_module(name) for name in listed)
     for page in list(pages):
         parts = (x for x in vars(page).values() if isinstance(x, types.ModuleType))
@@ -116,7 +132,7 @@ def main_page() -> dict[str, list[tuple[str, str]]]:
     sections = {
         "Compressed gradients": "value_and_grad grad exchanged exchange_state",
         "Local steps": "local_training training._local.step.LocalStep",
-        "Workers and checks": "Workers compare audit",
+        "Workers and checks": "data_parallel Workers compare audit",
         "Transforms and wrappers": "",
         "Optimizers that communicate": "spread each_worker Models WorkerGradient",
     }
@@ -134,6 +150,7 @@ def main_page() -> dict[str, list[tuple[str, str]]]:
     return {title: [*map(entry, names.split())] for title, names in sections.items()}
 
 
+put_common_names_first()
 autosummary_context = {"described_before": described_before(), "main_page": main_page()}
 
 # autosummary looks for `__all__` in dir(module), but our modules' `__dir__` omits it.
@@ -194,6 +211,13 @@ def add_protocol(app: object, name: str, source: list[str]) -> None:
         )
 
 
+def skip_tuple_fields(
+    app: object, kind: str, name: str, member: object, *_: object
+) -> bool | None:
+    """Leave out the fields of a NamedTuple, which its own entry already lists."""
+    return str(member.__doc__).startswith("Alias for field number") or None
+
+
 def finish(app: object, error: Exception | None) -> None:
     """Make the README the index, and unpack MathJax so that formulas work offline."""
     if error is None and app.builder.name == "html":
@@ -208,4 +232,5 @@ def setup(app: object) -> None:
     app.connect("source-read", add_contents)
     app.connect("source-read", add_protocol)
     app.connect("source-read", link_algorithms)
+    app.connect("autodoc-skip-member", skip_tuple_fields)
     app.connect("build-finished", finish)

@@ -2,6 +2,7 @@
 
 import importlib
 import os
+import re
 import subprocess
 import sys
 import types
@@ -28,7 +29,21 @@ def test_the_site_builds_without_warnings(tmp_path):
     assert "experiments]" in (tmp_path / "site/index.html").read_text("utf-8")
     assert (tmp_path / "site/_static/mathjax.js").exists()
     for page in (tmp_path / "site").rglob("*.html"):
-        assert 'src="http' not in page.read_text("utf-8"), f"{page} needs a network"
+        html = page.read_text("utf-8")
+        assert 'src="http' not in html, f"{page} needs a network"
+        assert "Alias for field number" not in html, page
+    assert_the_first_names_lead_to_their_source(tmp_path / "site")
+
+
+def assert_the_first_names_lead_to_their_source(site: Path) -> None:
+    """Sphinx does not warn of a name that it cannot link."""
+    table = (site / "docs/api.html").read_text("utf-8").split("<table")[1]
+    links = re.findall(r'href="(api/[\w.]+)#([\w.]+)"', table)
+    assert len(links) == 20
+    for page, name in links:
+        html = (site / "docs" / page).read_text("utf-8")
+        signature = html.rpartition(f'id="{name}"')[2].partition("</dt>")[0]
+        assert "[source]" in signature, name
 
 
 def assert_each_public_name_is_described_once(site: Path) -> None:

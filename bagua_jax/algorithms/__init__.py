@@ -1,7 +1,9 @@
 """The algorithms, one per file. Each is an optax transform built from primitives.
 
-The line ``@algorithm(...)`` above a function adds it to ``REGISTRY``. To add an
-algorithm, write its file and import it here.
+Common choices are :func:`bytegrad`, :func:`compressed_mean` and :func:`powersgd` to
+compress gradients, :func:`diloco` and :func:`local_sgd` to take local steps, and
+:func:`decentralized` to gossip. See :doc:`/docs/choose` for the one that suits your
+network. ``REGISTRY`` lists all of them by name.
 """
 
 from bagua_jax.algorithms.acco import acco as acco

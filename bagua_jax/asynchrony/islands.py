@@ -180,6 +180,28 @@ class Island:
         every other learner. A learner that joins reads the outer model and the state of
         its optimizer once.
 
+    Notes:
+        **Diverged learners.** A move is refused if its norm exceeds all four limits:
+
+        - ``refuse_above`` times the median, over 20 versions, of each version's largest
+          move. This allows for noise, and for learners that differ.
+        - ``refuse_above`` times the lower median of the other learners' moves in the
+          same version, or else of their latest moves. This allows for a change that
+          most learners make together.
+        - 4 times the largest move so far, which allows for a warm restart.
+        - A tenth of the outer model's norm, which allows for a warm-up from near zero.
+
+        Little is known in the first three versions, so the factor is then 2,500 instead
+        of 50. A learner that trains alone keeps that factor, unless you change
+        ``refuse_above``. The record states the decision, so all learners follow it.
+
+        **A full store.** Learners make room by dropping the older saved state and its
+        moves, and so does a learner that cannot join for lack of space. There may be no
+        older state to drop before version 1 is saved, or for up to ``2 * save_every``
+        versions after a rewind or the loss of the store. If the disk fills up then, the
+        learners wait until you free enough space for one state. A bucket counts as full
+        if its server answers with status 507.
+
     References:
         Douillard et al., `DiLoCo: Distributed Low-Communication Training of Language
         Models`, 2023 (arXiv 2311.08105), and `Streaming DiLoCo with overlapping

@@ -131,6 +131,47 @@ def worst_case(
             the optimum, or if it is too large. The message says what was seen.
         ImportError: if the extra is not installed.
 
+    Requirements:
+        - **The step is linear.** The kind of every operation is checked, in every
+          branch. This rules out clipping, signs, rounding, Adam, and a particular
+          compressor such as ``topk(0.1)``.
+        - **It is periodic after a warm-up,** which is shown by induction over the step
+          counters. This rules out decaying schedules and late switches.
+        - **Only coins and compressions are random,** as the operations and their keys
+          show. This rules out noise, random masks, and a coin for each worker.
+        - **Keys are fresh,** for coins and with ``omega``. Each key must come from a
+          running counter or a chain of splits, and all keys of the warm-up and of two
+          periods are compared. This rules out one key for several steps, or for the
+          compressions of all workers. The check misses two streams that collide later,
+          as with the seed ``step + 1000 * worker``.
+        - **All coordinates are treated alike.** Every element of every leaf is followed
+          through the operations. This rules out learning rates per coordinate or layer,
+          a delay for large leaves only, fragments, and ``plan="scatter_reduce"``.
+        - **The steps are the same in float32.** The code is read in both precisions.
+          This rules out a cast to bfloat16 that applies only to float32.
+        - **Small terms are harmless.** Their effect on the fixed point is measured as
+          their size divided by 1 - rate, and as the distance after a million steps or
+          more on quadratics. This rules out a small weight decay, and rounded weights
+          in a conserved sum.
+        - **Rounding errors do not grow** on quadratics, including errors between the
+          workers' copies of a vector. This rules out a server learning rate of 3 on a
+          model that each worker has rounded separately.
+        - **No step depends on bytes.** The code is read with two stand-in compressors
+          whose payloads differ. This rules out a coin with the probability
+          ``payload_bytes(x) / x.nbytes``.
+
+    Notes:
+        Each compression has its own error, unless it has the same vector and key as
+        another one, as a server's compression has on all workers. Second gradients,
+        from ``gradient_fn``, are part of the Lyapunov function.
+
+        The proof assumes exact arithmetic. In float32, three mixing weights of 1/3 add
+        up to 1 + 3e-8. Such a term is ignored only if it moves the fixed point by at
+        most 1e-5 of the optimum's size, and the result then says so. The result also
+        says if a method works with its constants in float64, but drifts once they are
+        rounded. The search resolves 1 - rate to four digits. If 1 - rate is near 1e-6,
+        it can come out a few percent too small.
+
     References:
         Taylor, Van Scoy, Lessard, `Lyapunov Functions for First-Order Methods`, 2018.
 

@@ -63,7 +63,8 @@ def skip_not_finite(
         workers in ``tx`` stay typed as equal.
 
     Communication:
-        That of ``tx``, and one all-reduce of 4 bytes per step. There is none if JAX's
+        The same as ``tx``, plus one all-reduce of 4 bytes per step, which XLA combines
+        with the all-reduce of ``gradient_allreduce``. There is none if JAX's
         types show that gradients and updates are equal on all workers. If this
         transform wraps :func:`bagua_jax.accumulate`, it drops only a bad micro-batch
         and needs one all-reduce per micro-batch. If ``accumulate`` wraps it, it drops

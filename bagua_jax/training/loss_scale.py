@@ -103,7 +103,8 @@ def dynamic_loss_scale(
 
     Returns:
         The transform, with a :class:`LossScaleState`. ``tx`` gets gradients in float32
-        or wider, because unscaled ones would vanish in float16.
+        or wider, because unscaled ones would vanish in float16. The state has
+        ``scale``, ``good_steps``, and ``skip_not_finite``'s state as ``inner_state``.
 
     Communication:
         That of ``skip_not_finite(tx)``: at most one all-reduce of 4 bytes per step.

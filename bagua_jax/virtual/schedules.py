@@ -275,7 +275,10 @@ def participation(
 def recorded_islands(records: Sequence[Record], discount: float = 1.0) -> Schedule:
     """Return the schedule of a recorded run of ``bagua_jax.asynchrony`` islands.
 
-    :func:`~bagua_jax.virtual.simulate` uses it to repeat the run in one program.
+    :func:`~bagua_jax.virtual.simulate` uses it to repeat the run in one program. Your
+    local function must also repeat the last move of each learner that left
+    (``Move.is_last``), unless the run had ``last_move=False``. A run cannot be repeated
+    if all moves of one of its versions were refused.
 
     Args:
         records: the records of a whole run, from ``asynchrony.read_records(store)``.

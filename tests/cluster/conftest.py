@@ -13,6 +13,7 @@ import pytest
 
 SLURM = Path(__file__).with_name("slurm.sh")
 PAGE = (Path(__file__).parents[2] / "docs/slurm.md").read_text("utf-8")
+JOB = (Path(__file__).parents[2] / "docs/recipes/job.sh").read_text("utf-8")
 PROGRAM = f'exec {shlex.quote(sys.executable)} -m bagua_jax.experiments "$@"'
 TIMEOUT = 600
 
@@ -66,7 +67,7 @@ class Login:
         (home / "paced.py").write_text(TASK)
         (home / "scale.py").write_text("FACTOR = 1")
         (home / "my_experiment.yaml").write_text(CONFIG)
-        (home / "job.sh").write_text(self.block("#SBATCH"))
+        (home / "job.sh").write_text(JOB)
         self.install(PROGRAM)
 
     def block(self, words: str) -> str:

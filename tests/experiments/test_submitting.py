@@ -96,6 +96,9 @@ def test_tasks_that_do_not_join_name_the_flag(lab, monkeypatch):
 
 
 def test_the_manuals_job_is_that_of_a_sweep():
-    page = (Path(__file__).parents[2] / "docs/slurm.md").read_text("utf-8")
-    assert sbatch.ATTEMPTS in page
-    assert all(f"#SBATCH --{option}\n" in page for option in sbatch.DEFAULTS)
+    docs = Path(__file__).parents[2] / "docs"
+    job = (docs / "recipes/job.sh").read_text("utf-8")
+    assert sbatch.ATTEMPTS in job
+    assert all(f"#SBATCH --{option}\n" in job for option in sbatch.DEFAULTS)
+    train = job[job.index("train() {") :].partition("\n\n")[0]
+    assert train in (docs / "slurm.md").read_text("utf-8")

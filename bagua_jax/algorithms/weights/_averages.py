@@ -22,7 +22,15 @@ def average(x: Any, plan: buckets.Layout, axis_name: AxisName) -> Any:
 def every_h_steps(
     fn: Callable[..., tuple[Any, ...]], count: jax.Array, local_steps: int, *carry: Any
 ) -> tuple[Any, ...]:
-    """Return ``fn(*carry)`` once every ``local_steps`` steps, else ``carry``."""
+    """Return ``fn(*carry)`` once every ``local_steps`` steps, else ``carry``.
+
+    A method that exchanges through this function works with a config's ``local_epochs``
+    even if its step does not take ``client``. In arithmetic, ``local_steps`` is then
+    each client's own number of steps. The counter advances once per round, but
+    ``count % local_steps`` is still the position in the round. The runner weights the
+    method's means and sums. It refuses a method for which this would be wrong, such as
+    one that tests ``count < 3 * local_steps`` or draws noise in its local steps.
+    """
     due = (count + 1) % local_steps == 0
     return branches.update_every(due, local_steps, lambda carry: fn(*carry), carry)
 

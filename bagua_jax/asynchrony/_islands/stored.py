@@ -58,9 +58,9 @@ def read_model(
 
     The run may be finished, interrupted or active, and its settings are not needed.
     The newest saved state is read, and the moves after it are merged. That is not
-    possible with a custom outer optimizer, exchange or compressor, or an aggregator.
-    If the last learner of such a run did not leave in peace, the result is the newest
-    saved state, and a warning says how old it is.
+    possible with a custom outer optimizer, exchange or compressor, a nested compressor,
+    or an aggregator. The result is then the newest saved state, with a warning if that
+    is not the newest version. The last learner to leave always saves that version.
 
     Args:
         store: the run's store, as :class:`Island` takes it.

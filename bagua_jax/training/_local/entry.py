@@ -32,7 +32,7 @@ def local_training(
 
     s_i is the state of worker i, x_i its parameters, and b_i its 1/n of the batch.
     Masks, statistics, clipping and the optimizer are therefore local to a worker. **A
-    batch size that is built into the step must be that of one worker.**
+    batch size that is built into the step must be the per-worker batch size.**
 
     Args:
         train_step: ``(state, *inputs)``, jitted or not. The part of its result
@@ -94,7 +94,20 @@ def local_training(
         RuntimeWarning: if a worker computes parameters that are not finite.
 
     Communication:
-        That of ``algorithm``; each device exchanges its own shard.
+        The same as ``algorithm``; each device exchanges its own shard.
+
+    Notes:
+        **Master weights** need no change. A leaf that equals a parameter after every
+        step, except for rounding, follows the exchange, and the most precise copy is
+        sent. If the step overwrites a parameter in another way, from one flat vector or
+        as ``cocob`` does, a warning tells you to select those leaves too. Do the same
+        for ``madgrad``, which pulls a worker back over several steps.
+
+        **A shard_map over the workers' axis** runs all its shards inside each of the n
+        workers, so a shard has n times fewer examples. That changes mixup, local
+        negatives and local batch statistics, and a warning states both sizes. To keep
+        the shards, and for experts, put the workers on a mesh axis that the step does
+        not name.
 
     Example:
         >>> import jax, jax.numpy as jnp

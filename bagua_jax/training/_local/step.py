@@ -293,8 +293,10 @@ class LocalStep:
             worker's own state, the other parameters are averaged and the algorithm
             starts again, so that it does not pull the model back. Another edit also
             moves the algorithm's copy of the model, if it has one. A weight that is
-            pruned, halved or doubled loses its outer momentum; after a smaller edit it
-            loses the square of its relative change.
+            pruned, halved or doubled loses its outer momentum; after a smaller edit the
+            share that it loses is the square of its relative change: 0.01 % for a decay
+            of 1 %. ``streaming_diloco(layers=...)`` treats a stack of layers as a
+            whole, and drops its momentum if any of its weights is pruned.
 
         Raises:
             ValueError: if a shape or the set of parameters changes, or if a leaf that
@@ -327,8 +329,23 @@ class LocalStep:
     def abstract(self, num_workers: int | None = None) -> LocalState:
         """Return shapes, dtypes and shardings of a state, to restore a checkpoint into.
 
-        With ``background=True`` and a pair of axes, orbax restores the algorithm's
-        state as NumPy arrays, with as many rows as were saved.
+        **Restoring without a target.** The step then matches the checkpoint's dicts by
+        name. Checkpoints do not store static fields, such as NNX's ``eval()`` mode, so
+        the step takes them from its last call. If a flag selects what the step trains,
+        or if statistics are frozen, a checkpoint can have more per-worker arrays than
+        :meth:`init` returns. The step accepts such a checkpoint, but orbax must restore
+        it without a target.
+
+        **Workers on two mesh axes.** The algorithm's state then has two forms. On 2
+        nodes of 4 devices it normally has 8 rows, one per device. With
+        ``background=True`` it has 2 rows, one per node, so a compressor sees different
+        vectors. An algorithm from outside this library keeps its 8 rows, with a
+        warning. The step accepts either form, and preserves it.
+
+        With ``background=True``, orbax restores either form into this method's result,
+        as NumPy arrays, and each process reads all rows. To let a process read only its
+        own rows, restore into the arrays of :meth:`init`. Without ``background``, open
+        the other form with :func:`bagua_jax.saving.upgrade`.
 
         Args:
             num_workers: the number of workers (in a hierarchy, of nodes) that saved it.

@@ -15,6 +15,8 @@ home=Z:${top//\//\\}\\python
 export WINEPREFIX=$top/wine WINEPATH="$home;$home\\Library\\bin" WINEDEBUG=-all LANG=C.UTF-8
 # Without a debugger, a crash ends the program. Wine 8 crashes when JAX looks for a TPU.
 export WINEDLLOVERRIDES='mscoree=;mshtml=;winedbg.exe=;ucrtbase=n,b' JAX_PLATFORMS=cpu
+# Wine shows JAX the host's /sys, which Windows lacks, and then cannot open its files.
+export PYTHONWARNINGS='ignore:cloud_tpu_init failed'
 if [ ! -e "$top/complete" ]; then
     rm -rf "$top"
     "$(.ci/find-python "${PYTHON:-python3}")" -m venv "$top/tools"

@@ -62,7 +62,8 @@ schemes = {  # schedule, messages per update
 # %%
 def loss(x, rows, sign):
     """Return the loss of a logistic regression."""
-    return jnp.log1p(jnp.exp(-sign * (rows @ x))).mean()
+    scores = jnp.matmul(rows, x, precision="highest")  # a GPU would round the inputs
+    return jnp.log1p(jnp.exp(-sign * scores)).mean()
 
 
 def gradient(x, own, worker, count):

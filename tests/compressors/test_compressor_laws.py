@@ -24,8 +24,6 @@ from bagua_jax import Workers, compressors, primitives
 from bagua_jax.compressors import REGISTRY, packing
 from bagua_jax.compressors.dct import dct_matrix
 
-pytestmark = pytest.mark.quick
-
 AXIS = "workers"
 
 
@@ -253,6 +251,7 @@ def test_every_factory_but_cast_has_defaults():
 MULTIPLIES = ("hadamard", "powersgd", "dct_topk")
 
 
+@pytest.mark.quick
 @pytest.mark.release_except("minmax_uint8")
 @every_row
 def test_compression_gives_the_same_results_in_simulation_and_on_devices(name):
@@ -311,6 +310,7 @@ def test_stated_bytes_match_the_payload_for_many_lengths(name):
 # --- properties of every compressor --------------------------------------------------
 
 
+@pytest.mark.quick
 @pytest.mark.release_except("qsgd(levels=4, norm=max, bucket=16)")
 @every_row
 def test_a_round_trip_keeps_shape_and_dtype_and_has_the_stated_bytes(name):
@@ -474,6 +474,7 @@ def expected(name, x) -> np.ndarray:
     return ROWS[name].squared_error(x).sum(-1) / (x**2).sum(-1)
 
 
+@pytest.mark.quick
 @pytest.mark.release_except("7-*")
 @pytest.mark.parametrize("name", COMPUTED)
 @pytest.mark.parametrize("d", [1, 2, 3, 7, 16, 33])
@@ -487,6 +488,7 @@ def test_expected_error_never_exceeds_the_stated_bound(name, d):
         assert found >= 0.7 * bound(name, d)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "name", [n for n in FIXED if "the mean over" not in ALL[n].facts.assumes]
 )
@@ -592,6 +594,7 @@ def test_a_random_chain_is_unbiased_and_within_its_bound():
 WORKERS = 4
 
 
+@pytest.mark.quick
 @pytest.mark.release_except("blockwise(bits=8, block=32, rounding=nearest)")
 @every_factory
 def test_error_feedback_telescopes_in_primitives(name):
@@ -830,6 +833,7 @@ def test_natural_rounds_subnormals_without_bias():
     assert abs(share - 0.25) <= 5 * math.sqrt(0.25 * 0.75 / len(x))
 
 
+@pytest.mark.quick
 def test_decoded_values_beyond_the_dtype_saturate():
     x = np.full(64, 60000, np.float16)
     for c in (compressors.natural(), compressors.qsgd(1), compressors.randk(0.1)):

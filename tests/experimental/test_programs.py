@@ -18,8 +18,6 @@ from bagua_jax import Workers, compressors, primitives, wire, worker_local
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experimental.programs import split
 
-pytestmark = pytest.mark.quick
-
 N, STEPS = 4, 5
 CASES = {  # algorithm, options, whether split and whole steps are bitwise equal
     "gradient_allreduce": ("gradient_allreduce", {}, True),
@@ -297,6 +295,7 @@ def count_dots(program):
     return str(program.run.trace(*program.arguments).jaxpr).count("dot_general[")
 
 
+@pytest.mark.quick
 def test_exchange_starts_before_the_backward_pass_ends():
     workers, state, step, specs = prepare("bytegrad")
     many = split(workers, step, in_specs=specs).programs(state, batch(0))
@@ -405,6 +404,7 @@ def test_low_precision_decentralized_replicas_match_their_source_workers(
     np.testing.assert_array_equal(after, np.roll(own, -1, axis=0))
 
 
+@pytest.mark.quick
 def test_only_donated_arguments_are_overwritten():
     workers, state, step, specs = prepare("gradient_allreduce")
     kept, given = (jax.tree.map(jnp.copy, state) for _ in range(2))

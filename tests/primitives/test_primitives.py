@@ -27,8 +27,6 @@ from bagua_jax.primitives import Errors
 from bagua_jax.topologies import MixingStep, Send, Topology
 from bagua_jax.training.workers import make_mesh
 
-pytestmark = pytest.mark.quick
-
 PLACES = {"simulate": bagua_jax.Workers.simulate, "devices": bagua_jax.Workers.devices}
 MINMAX, IDENTITY = compressors.minmax_uint8(), compressors.identity()
 STOCHASTIC, SIGN = compressors.qsgd(3), compressors.sign("l1")
@@ -188,6 +186,7 @@ def outputs(place, n):
     return everywhere(PLACES[place](n), program, {row: vectors(n, row) for row in rows})
 
 
+@pytest.mark.quick
 @pytest.mark.release_except("*-3-simulate", "*-3-devices")
 @both_places
 @pytest.mark.parametrize("n", COUNTS)
@@ -474,6 +473,7 @@ def centralized(axis_name):
     return program
 
 
+@pytest.mark.quick
 @pytest.mark.release_except("4")
 @pytest.mark.parametrize("shape", [4, (2, 4)])
 def test_results_of_centralized_primitives_have_replicated_types(shape):
@@ -963,6 +963,7 @@ TRAFFIC = {
 }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("row", TRAFFIC)
 def test_each_primitive_compiles_to_one_collective_per_phase(row):
     primitive, expected = TRAFFIC[row]
@@ -1086,6 +1087,7 @@ def all_primitives(place, shape):
     return workers.spmd(program, in_specs=workers.spec)
 
 
+@pytest.mark.quick
 @pytest.mark.release_except("nan-4-simulate")
 @both_places
 @pytest.mark.parametrize("shape", [4, (2, 2)])
@@ -1271,6 +1273,7 @@ def test_require_local_accepts_gradients_without_check_vma():
     np.testing.assert_array_equal(out, batch)
 
 
+@pytest.mark.quick
 def test_primitives_run_in_shard_map_without_check_vma():
     x = random(4, 9)
 
@@ -1446,6 +1449,7 @@ def one_way(n):
     )
 
 
+@pytest.mark.quick
 @pytest.mark.release_except("ring-devices")
 @both_places
 @pytest.mark.parametrize("graph", ["ring", "static_exponential", "path"])

@@ -16,8 +16,6 @@ import bagua_jax
 from bagua_jax import Models, Workers, saving
 from bagua_jax import algorithms as alg
 
-pytestmark = pytest.mark.quick
-
 START = {
     "in": jnp.linspace(-1, 1, 8 * 600).reshape(8, 600) / 3,  # several buckets
     "bias": jnp.zeros(600),
@@ -79,6 +77,7 @@ def close(found, expected, atol=1e-6):
         np.testing.assert_allclose(x, y, rtol=0, atol=atol)
 
 
+@pytest.mark.quick
 @pytest.mark.release_except("auto-8")
 @pytest.mark.parametrize(
     ("kind", "n"),
@@ -257,6 +256,7 @@ def test_operations_that_mix_batch_rows_warn():
         bagua_jax.value_and_grad(lambda w, x: jnp.mean(w * x), workers)(jnp.ones(()), x)
 
 
+@pytest.mark.quick
 def test_nnx_modules_updated_in_place_match_plain_nnx_training():
     """With BatchNorm, dropout and aux outputs, the module matches the plain program."""
     nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)

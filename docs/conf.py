@@ -77,9 +77,9 @@ copybutton_prompt_text, copybutton_prompt_is_regexp = r">>> |\.\.\. ", True
 
 autosummary_ignore_module_all = False
 autodoc_member_order = "bysource"
-autodoc_typehints = (
-    "none"  # each entry describes its arguments, and links to its source
-)
+# Types stand next to the descriptions of arguments, so that signatures stay readable.
+autodoc_typehints = "description"
+autodoc_typehints_description_target = "documented_params"
 python_maximum_signature_line_length = 80  # longer ones get a line per argument
 autodoc_preserve_defaults = True
 napoleon_numpy_docstring = False

@@ -31,6 +31,12 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
             peers="DeepSpeed, BytePS, CocktailSGD (all with other codes)",
             invariant=_CONSERVED,
         ),
+        Example(
+            {"block": 128},
+            known_as="blockwise 8-bit quantization",
+            peers="see `bytegrad` above",
+            invariant=_REPLICAS,
+        ),
     ),
     "compressed_mean": (
         Example(

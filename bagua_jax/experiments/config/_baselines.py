@@ -34,9 +34,9 @@ BASELINES = (
     ),
     Baseline(
         "FedProx",
-        "slowmo(learning_rate=0.1, local_steps=10, outer_momentum=0, proximal=0.01)",
+        "slowmo(local_steps=10, outer_momentum=0, proximal=0.01)",
         "Li et al., arXiv 1812.06127",
-        "The paper's mu is proximal, and learning_rate must be the optimizer's.",
+        "The paper's mu is proximal. The config supplies the learning rate.",
     ),
     Baseline(
         "SCAFFOLD",

@@ -35,7 +35,8 @@ from bagua_jax.asynchrony._islands.fragments import Fragment, Outcome
 from bagua_jax.asynchrony._islands.members import Members, describe_unsent
 from bagua_jax.asynchrony._islands.multihost import team_of
 from bagua_jax.asynchrony._islands.outliers import FACTOR
-from bagua_jax.asynchrony._islands.states import States, making_room
+from bagua_jax.asynchrony._islands.room import making_room
+from bagua_jax.asynchrony._islands.states import States
 from bagua_jax.asynchrony._islands.versions import Chain, Rules
 from bagua_jax.asynchrony.hub import open_store
 from bagua_jax.asynchrony.outer import OuterSteps
@@ -380,7 +381,7 @@ class Island:
                     fragment.chain = Chain(store, *own, facts, members, rules)
                     fragment.chain.join()
                 for chain in self._chains:
-                    chain.others = [x for x in self._chains if x is not chain]
+                    chain.room.others = [x.room for x in self._chains if x is not chain]
                 if self._has_moves_to_merge_alone():
                     for chain in self._chains:
                         chain.merge_rest()

@@ -21,7 +21,7 @@ from bagua_jax.asynchrony import (
     read_status,
     rewind,
 )
-from bagua_jax.asynchrony._islands import members, states, versions
+from bagua_jax.asynchrony._islands import members, room, states, versions
 
 pytestmark = pytest.mark.quick
 
@@ -34,7 +34,7 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(states, "_SEPARATE_BYTES", 1000)
     monkeypatch.setattr(versions, "_MISSING_S", 0.05)
     monkeypatch.setattr(versions, "_FIRST_STATE_S", 0.0)
-    monkeypatch.setattr(versions, "_ROOM_PAUSE_S", 0.0)
+    monkeypatch.setattr(room, "_PAUSE_S", 0.0)
 
 
 def learner(store, **options):

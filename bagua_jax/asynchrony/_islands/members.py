@@ -14,7 +14,7 @@ from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Any
 
-from bagua_jax.asynchrony._islands.states import making_room
+from bagua_jax.asynchrony._islands.room import making_room
 from bagua_jax.asynchrony.stores import Store, Unreachable, patiently
 
 _log = logging.getLogger("bagua_jax.asynchrony.members")  # users configure this name

@@ -40,14 +40,9 @@ def is_full(error: Unreachable) -> bool:
     return any(f"[Errno {x}]" in str(error) for x in (errno.ENOSPC, errno.EDQUOT))
 
 
-def making_room(act: Callable[[], Any], make_room: Callable[[], Any]) -> Any:
-    """Call a function that writes. If the store is full, make room for a retry."""
-    try:
-        return act()
-    except Unreachable as error:
-        if is_full(error):
-            make_room()
-        raise
+def nbytes(arrays: Sequence[jax.ShapeDtypeStruct]) -> int:
+    """Return the size of a state or a move with these arrays."""
+    return sum(x.size * np.dtype(x.dtype).itemsize for x in arrays)
 
 
 @dataclasses.dataclass

@@ -31,16 +31,13 @@ rules keep the chain consistent:
 - If a blob that the next version needs is damaged, and there is no later state, the
   chain is cut there. The store then counts as new.
 
-In a full store, the older state is dropped to make room for a new one. If moves took
-that room and were merged, nothing could be dropped any more. So the new state is saved
-before the next record, and a move that is in its way is taken back and sent again.
+:mod:`.room` repairs a store that is full.
 """
 
 import contextlib
 import hashlib
 import logging
 import math
-import random
 import secrets
 import threading
 import time
@@ -67,7 +64,8 @@ from bagua_jax.asynchrony._islands.records import (
     seal,
     unseal,
 )
-from bagua_jax.asynchrony._islands.states import States, is_full, making_room
+from bagua_jax.asynchrony._islands.room import Room
+from bagua_jax.asynchrony._islands.states import States, is_full, nbytes
 from bagua_jax.asynchrony._messages import (
     Kind,
     Layout,
@@ -90,7 +88,6 @@ _FIRST_STATE_S = 10.0  # longest wait for the first learner to write the initial
 # shows new files late.
 _MISSING_S = 10.0
 _REMIND_S = 60.0  # shortest time between two messages about the same kind of wait
-_ROOM_PAUSE_S = 2.0  # longest pause between two attempts to make room
 # Longest wait for the store to change, so that a request to stop is noticed.
 _LONGEST_WAIT_S = 1.0
 
@@ -127,10 +124,6 @@ def _shapes(tree: Any) -> tuple[jax.ShapeDtypeStruct, ...]:
     return tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in jax.tree.leaves(tree))
 
 
-def _nbytes(arrays: Sequence[jax.ShapeDtypeStruct]) -> int:
-    return sum(x.size * np.dtype(x.dtype).itemsize for x in arrays)
-
-
 def _digest(data: bytes) -> str:
     return hashlib.blake2b(data, digest_size=8).hexdigest()
 
@@ -163,7 +156,7 @@ class Chain:
         merged: the moves of the last merged record.
         step: the run's step: the largest at the end of a move.
         refusal: why this learner's last move was refused; empty if it was not.
-        others: the chains of the other fragments, which share the store's room.
+        room: the space of this fragment in the store.
     """
 
     def __init__(
@@ -188,9 +181,7 @@ class Chain:
         self._stuck: tuple[tuple[int, str], float] | None = None
         self._awaited: Offer | None = None  # the move whose record this learner awaits
         self._awaited_since, self._remind_at = 0.0, 0.0
-        self._room_at, self._was_late = 0.0, False
-        self._full_at: int | None = None  # the version at which room was last made
-        self.others: Sequence[Chain] = ()
+        self._was_late = False
         # Maps each learner to the count of its last merged move.
         self._merged_counts: dict[str, int] = {}
         self._last_digest = "start"  # digest of the last record
@@ -218,8 +209,9 @@ class Chain:
         self._layout = Layout(
             _shapes(self.outer), steps.message, 1 << 16, facts.tobytes()
         )
+        self.room = Room(store, place, self._states, self._layout)
         # The memory budget for moves that are read before their record exists.
-        self._prefetch_bytes = _nbytes(_shapes(self.outer.model))
+        self._prefetch_bytes = nbytes(_shapes(self.outer.model))
         self._is_last_move_exact = is_linear(steps)
 
     # --- methods that a learner calls ---
@@ -369,31 +361,8 @@ class Chain:
 
     def make_room(self) -> None:
         """Free space in a full store; no exchange may be running in another thread."""
-        if time.monotonic() < self._room_at or self._run_id is None:
-            return
-        if self._full_at is None:
-            _log.warning(
-                "learner %d: the store is full, so older blobs are dropped and states "
-                "are saved more often. Fragment %s needs at least three states of %.3g "
-                "MB, and two moves of %.3g MB for each learner. A smaller save_every "
-                "needs less disk space.",
-                self._number,
-                self._place,
-                _nbytes(self._layout.full) / 1e6,
-                _nbytes(self._layout.compressed) / 1e6,
-            )
-        self.finish_saving()
-        with contextlib.suppress(Unreachable):
-            if self._full_at == self.version:  # this fragment's room was not enough
-                for other in self.others:
-                    other._states.keep_newest(other._layout.full)
-            save = self._save_unless_there
-            self._states.make_room(self.version, self._layout.full, save)
-        self._full_at = self.version
-        # A random pause keeps two learners from filling the room together every time.
-        self._room_at = time.monotonic() + random.SystemRandom().uniform(
-            0, _ROOM_PAUSE_S
-        )
+        if self._run_id is not None:
+            self.room.make(self)
 
     def finish_saving(self) -> None:
         """Wait until a state that is being written is in the store."""
@@ -483,17 +452,10 @@ class Chain:
 
     def _give_way_to_state(self, move: Offer, data: bytes) -> None:
         """Save the awaited state, if need be in the room that this move has taken."""
-
-        def take_back() -> None:
-            found = self._list()
-            is_current = found.awaits_state and found.newest == self.version
-            if is_current and self._unmerged([move]):
-                self._store.drop(f"{self._place}/{move.name}")
-
         self._last_move = None
         self._follow()
         if Listing.of(self._names).awaits_state:
-            making_room(self._save_awaited_state, take_back)
+            self.room.save_before(self, move)
         is_missing = self._unmerged([move]) and move.name not in self._names
         self._fetch_news(write=Write(move.name, data) if is_missing else None)
 
@@ -608,7 +570,7 @@ class Chain:
         elif found.newest < self.version:  # the store was emptied, or its chain cut
             self._is_synced, self._is_ahead = False, True
         elif self._awaited and found.awaits_state:
-            self._save_awaited_state()
+            self.room.save_awaited_state(self)
         elif self._awaited and self._awaited not in found.moves:
             if data := self._messages.get(self._awaited):
                 self._put(self._awaited.name, data)
@@ -789,7 +751,7 @@ class Chain:
         for move in moves:
             if move in self._messages or move.name in self._blobs:
                 continue
-            if _nbytes(self._layout_of(move).compressed) <= room:
+            if nbytes(self._layout_of(move).compressed) <= room:
                 with contextlib.suppress(Dropped):
                     self._messages[move] = self._get(move.name)
                     return 0.0
@@ -907,13 +869,6 @@ class Chain:
             del self._damaged[self.version]
         if self.version not in Listing.of(self._store.names(self._place)).states:
             self._save(*self._state())
-
-    def _save_awaited_state(self) -> None:
-        """Save the state that room was made for, or raise ``Unreachable``."""
-        if time.monotonic() < self._room_at:
-            raise Unreachable("the store has no room for a state")
-        self.finish_saving()
-        self._save_unless_there()
 
     def _save_and_tidy(self, *state: Any) -> None:
         try:

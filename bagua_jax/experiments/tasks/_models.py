@@ -1,7 +1,7 @@
 """Make a task from a model of flax linen, flax NNX or Equinox."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -14,6 +14,8 @@ from bagua_jax.experiments.config import _caches
 from bagua_jax.experiments.tasks import _checks, _modules, _owners, _supervised
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
+
+_ELEMENTS_AT_ONCE = 2**20
 
 
 def from_model(
@@ -130,25 +132,23 @@ def from_model(
     )
 
 
-_jitted_inits: dict[Callable, Callable] = _caches.new()
-
-
 def _traced_once(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]:
     """Trace ``init``, which runs the model, once in a command; eager calls stay eager.
 
     A setting of an initializer may be edited before the next command.
     """
+    jitted: dict[object, Callable[[jax.Array], Any]] = {}  # it ends with the task
 
     def call(key: jax.Array) -> Any:
-        return _jitted(init)(key) if isinstance(key, Tracer) else init(key)
+        if not isinstance(key, Tracer):
+            return init(key)
+        command = _caches.command()
+        if command not in jitted:
+            jitted.clear()
+            jitted[command] = jax.jit(functools.partial(init))  # JAX has no trace of it
+        return jitted[command](key)
 
     return call
-
-
-def _jitted(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]:
-    if init not in _jitted_inits:  # a new function, of which JAX has no trace
-        _jitted_inits[init] = jax.jit(functools.partial(init))
-    return _jitted_inits[init]
 
 
 # --- data ---
@@ -211,8 +211,7 @@ def _default_targets(samples: dict[str, Any], outputs: Any, which: str) -> np.nd
             f"its classes must have the shape {outputs.shape[1:-1]}; {which}y has "
             f"{y.shape[1:]}. For other targets pass loss=lambda outputs, y: ..."
         )
-    classes = y[y != _supervised.PADDING]
-    if not (classes.size and 0 <= classes.min() <= classes.max() < outputs.shape[-1]):
+    if not (y.size and 0 <= y.max() < outputs.shape[-1] and _negatives_are_padding(y)):
         raise ValueError(
             f"from_model: the model has {outputs.shape[-1]} outputs, so classes must "
             f"be from 0 to {outputs.shape[-1] - 1}; {which}y has {y.min()} to "
@@ -222,12 +221,33 @@ def _default_targets(samples: dict[str, Any], outputs: Any, which: str) -> np.nd
     return y
 
 
+def _negatives_are_padding(y: np.ndarray) -> bool:
+    return not _has_negatives(y) or all(
+        ((rows >= 0) | (rows == _supervised.PADDING)).all() for rows in _in_parts(y)
+    )
+
+
 def _has_padding(y: Any) -> bool:
     """Return whether there are negative classes; -1 next to only 1 is a sign."""
-    return _supervised.are_classes(y) and bool((y < 0).any() and (abs(y) != 1).any())
+    if not (_supervised.are_classes(y) and _has_negatives(y)):
+        return False
+    return any((abs(rows) != 1).any() for rows in _in_parts(y))
+
+
+def _has_negatives(y: np.ndarray) -> bool:
+    return y.dtype.kind != "u" and y.size > 0 and bool(y.min() < 0)
 
 
 def _is_one_hot(y: np.ndarray) -> bool:
     if y.ndim < 2 or y.shape[-1] < 2:
         return False
-    return bool(((y == 0) | (y == 1)).all() and (y.sum(-1) == 1).all())
+    return all(
+        ((rows == 0) | (rows == 1)).all() and (rows.sum(-1) == 1).all()
+        for rows in _in_parts(y)
+    )
+
+
+def _in_parts(y: np.ndarray) -> Iterator[np.ndarray]:
+    """Yield views of a few rows each, because a mapped file may not fit in memory."""
+    count = max(1, _ELEMENTS_AT_ONCE // max(1, y[:1].size))
+    return (y[start : start + count] for start in range(0, len(y), count))

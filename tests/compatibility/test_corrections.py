@@ -157,3 +157,18 @@ def test_a_checkpoint_tells_whether_updates_were_lost(tmp_path, dtype, field, is
 def test_a_reused_program_is_suspected_only_with_own_code_on_devices(tmp_path):
     assert not warnings_of(tmp_path / "a", "0.10.0", OWN, {})
     assert not warnings_of(tmp_path / "b", "0.10.0", "bytegrad", {}, where="devices")
+
+
+@pytest.mark.parametrize(("metric", "count"), [("loss", 0), ("accuracy", 1)])
+def test_negative_labels_matter_only_for_an_accuracy(tmp_path, metric, count):
+    (task := tmp_path / "task.py").write_text("from_model(m, x, y, loss=huber)")
+    for name, value in (
+        ("environment.json", {"versions": {"bagua-jax": "0.9.0"}}),
+        ("sources.json", {"digests": {str(task): ""}}),
+        ("metrics.jsonl", {"step": 0, f"eval/{metric}": 0.5}),
+    ):
+        (tmp_path / name).write_text(json.dumps(value))
+    run = Run(experiment="a", task="task:task", algorithm=AlgorithmConfig("bytegrad"))
+    with warnings.catch_warnings(record=True, action="always") as said:
+        corrections.warn_if_outdated(run, tmp_path)
+    assert len(said) == count

@@ -125,6 +125,8 @@ def _rounded_products(run: Run) -> bool:
     "0.10", "from_model and a custom loss. Any negative labels counted as mistakes"
 )
 def _negative_labels(run: Run) -> bool:
+    if not _may_have_metric("accuracy", run):
+        return False
     modules = (path for path in _source_files(run) if path.suffix == ".py")
     return any(re.search(rb"(?s)from_model\(.*loss=", _bytes_of(x)) for x in modules)
 
@@ -182,7 +184,7 @@ def _shared_blocks(run: Run) -> bool:
 
 @_corrected("0.10", "an ancestor, whose learning rate their optimizer could keep")
 def _inherited_rate(run: Run) -> bool:
-    if run.optimizer.name in ("prodigy", "dadapt_adamw", "fromage"):
+    if run.optimizer.name in ("prodigy", "dadapt_adamw", "fromage", "madgrad"):
         return bool(run.start_from) and _is_schedule(run.optimizer.learning_rate)
     has_ancestor = bool(run.start_from or run.resume_from)
     return has_ancestor and any(".hyperparams" in name for name in _saved_arrays(run))
@@ -431,6 +433,15 @@ def _source_files(run: Run) -> list[Path]:
     """Return the user's modules and data files, as seen from the working directory."""
     names = integrity.glance(run.folder / "sources.json").get("digests", ())
     return [Path(name).absolute() for name in names]
+
+
+def _may_have_metric(name: str, run: Run) -> bool:
+    """Return whether a run has a metric in its first evaluation, or has none yet."""
+    try:
+        with open(run.folder / integrity.METRICS, "rb") as file:
+            return f'"eval/{name}"'.encode() in file.read(2**16)
+    except OSError:
+        return True
 
 
 def _bytes_of(path: Path) -> bytes:

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from bagua_jax import compressors, experiments, topologies
+from bagua_jax import __version__, compressors, experiments, topologies
 from bagua_jax.experiments._commands import usual_names
 from bagua_jax.experiments.config.messages import ConfigError
 
@@ -52,3 +52,15 @@ def test_a_run_under_the_name_of_an_object_is_still_reused(monkeypatch):
         runs = train("ef21", compressor=compressors.topk(0.5))
     assert "__objects__:topk_0_5" in runs[0].settings.values()
     assert train("ef21", compressor=compressors.topk(0.5), reuse=True) == runs
+
+
+def test_an_experiment_of_0_10_keeps_its_folders(monkeypatch):
+    with monkeypatch.context() as version_0_10:
+        version_0_10.setattr(usual_names, "of", lambda thing: None)
+        (old,) = train("decentralized", topology=topologies.ring(4))
+    path = old.folder / "config.yaml"
+    path.write_text(path.read_text().replace(__version__, "0.10.0"))
+    methods = [{"name": "decentralized", "topology": topologies.ring(4)}]
+    for overwrite in True, False:
+        (new,) = experiments.run(SMALL, algorithms=methods, overwrite=overwrite)
+        assert new.folder == old.folder

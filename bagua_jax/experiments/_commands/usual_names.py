@@ -19,6 +19,7 @@ from bagua_jax.compressors import Compressor
 from bagua_jax.experiments.config import ExperimentConfig, catalog
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.config.strict_yaml import with_arguments
+from bagua_jax.experiments.runs._files.folders import REPLACED
 from bagua_jax.experiments.runs._files.integrity import CONFIG
 from bagua_jax.topologies import Topology, _calls
 
@@ -42,18 +43,23 @@ def can_replace(
 ) -> bool:
     """Return whether a config means the same with texts in place of these objects.
 
-    The text of a topology fits any number of workers, and the object only one. And
-    ``reuse`` must find the runs that version 0.10 stored under the objects' names.
+    The text of a topology fits any number of workers, and the object only one. And an
+    experiment that version 0.10 began under the objects' names keeps these names, or it
+    would have each run twice.
     """
     sizes = {x.n for x in things.values() if isinstance(x, Topology)}
     is_varied = config.sweep.keys() & {"workers", "per_node"}
     if sizes and (is_varied or sizes != {config.peers}):
         return False
-    if not (things and reuse):
+    if not things:
         return True
     pattern = re.compile(rf"({'|'.join(things)})\b".encode())
-    stored = Path(config.output, config.experiment).glob(f"*/{CONFIG}")
-    return not any(pattern.search(path.read_bytes()) for path in stored)
+    top = Path(config.output, config.experiment)
+    texts = [path.read_bytes() for path in top.glob(f"*/{CONFIG}")]
+    if not any(map(pattern.search, texts)):
+        return True
+    texts += [path.read_bytes() for path in top.glob(f"{REPLACED}/*/{CONFIG}")]
+    return not (reuse or any(b"# bagua-jax 0.10." in text for text in texts))
 
 
 def _of_compressor(codec: Compressor) -> str | None:

@@ -43,6 +43,9 @@ class Config: pass
 cfg = Config()
 def task(): return make(**vars(cfg))
 def unseeded(): return make(np.random.rand())
+def seeded():
+    rng = np.random.default_rng(0)
+    return make()._replace(init=lambda key: jnp.asarray(rng.normal(size=1)))
 def on_host():
     return make(1.0, shown=lambda x: jax.pure_callback(lambda x: 1 * x, x, x))
 """
@@ -189,6 +192,31 @@ def test_the_files_decide_about_code_on_the_host(session, capsys, name):
         session.restart(text, name)
         assert [*session.train(f"{name}:on_host")] == expected
     assert "does not show the code of pure_callback" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("is_on_host", [True, False])
+def test_a_script_gets_the_result_of_its_arguments(session, monkeypatch, is_on_host):
+    def shown(x):
+        factor = float(sys.argv[1])
+        return (
+            jax.pure_callback(lambda x: factor * x, x, x) if is_on_host else factor * x
+        )
+
+    def train(*words):
+        monkeypatch.setattr(sys, "argv", ["study.py", *words])
+        session.restart(name="__main__")
+        return session.train(session.study.make(1.0, shown=shown))
+
+    monkeypatch.setattr(verdicts, "slurm", SimpleNamespace(job=lambda: "7"))
+    assert [*map(train, "1221")] == [(1, [1, 2]), (2, [1, 2]), (2, []), (1, [])]
+    assert is_on_host or train("1", "--plot") == (1, [])
+
+
+@pytest.mark.filterwarnings("ignore:.*has other constants")
+def test_a_sweep_is_kept_if_its_task_holds_a_seeded_generator(session):
+    grid = {"seed": [0, 1]}
+    value, _ = session.train("study:seeded", sweep=grid)
+    assert session.train("study:seeded", sweep=grid) == (value, [])
 
 
 def test_an_upgrade_keeps_the_run_of_a_cell_and_the_next_edit_shows(session):

@@ -24,7 +24,7 @@ class Origin:
         loading: the times between which the task was loaded, in seconds since 1970.
         mixed: what had changed when the run was continued all the same.
         warnings: sentences that go with its results.
-        values: digests of settings, which only version 0.10 wrote and read.
+        values: digests of settings, which only version 0.10 wrote and compared.
     """
 
     precision: dict[str, str]

@@ -24,6 +24,7 @@ class Trace:
         is_sampled: whether ``data`` leaves out some elements.
         turn: how many other programs its process had had for this run, from the same
             files. A script may loop over tasks.
+        arguments: of the command line of a script that has called ``experiments.run``.
     """
 
     task: str
@@ -38,6 +39,7 @@ class Trace:
     devices: str
     is_sampled: bool = False
     turn: int = 0
+    arguments: str = ""
 
     def differences(self, other: "Trace") -> tuple[Part, ...]:
         """Name the parts that differ, but not those that only follow from another."""

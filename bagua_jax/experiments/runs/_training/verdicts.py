@@ -11,11 +11,13 @@ seed. A stopped run and a job then go on with a warning, or they might never fin
 import dataclasses
 import functools
 import os
+import sys
 
 import jax
 
+from bagua_jax._internal.jaxprs import digests
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import Run, _caches, names
+from bagua_jax.experiments.config import Run, _caches, _keywords, names
 from bagua_jax.experiments.config._digests import Digests
 from bagua_jax.experiments.config.messages import describe_exception
 from bagua_jax.experiments.runs._files import folders, origin
@@ -29,7 +31,6 @@ _PRECISION = ("jax_enable_x64", "jax_default_matmul_precision")
 
 _traces: dict[tuple, Trace | str] = _caches.new()
 _drawn: dict[tuple, set[Part]] = _caches.new()
-_command: dict[str, object] = _caches.new()
 _turns: dict[tuple, list[object]] = {}  # the programs of each run in this process
 
 
@@ -137,6 +138,9 @@ class Present:
             return trace
         if _is_resized_by_the_user(self.run):
             trace = dataclasses.replace(trace, opaque=[*trace.opaque, "resized"])
+        if _keywords.is_in_python() and sources.script_of(self.run):
+            arguments = digests.of_values(sys.argv[1:])
+            trace = dataclasses.replace(trace, arguments=arguments)
         turn = [*self._turns, _name_of(trace)].index(_name_of(trace))
         return dataclasses.replace(trace, turn=turn)
 
@@ -165,17 +169,22 @@ class Present:
         key = self.task.init, self.trace.setting
         if key not in _drawn:
             task = tasks.load(self.run.task)
-            task = task._replace(init=functools.partial(task.init))  # traced anew
-            again = Present(self.run, lambda name: task).trace
-            parts = again.differences(self.trace) if isinstance(again, Trace) else ()
-            _drawn[key] = {*parts}
+            first = self._traced_anew(task)
+            second = self._traced_anew(task)  # the task may hold a seeded generator
+            _drawn[key] = {*first.differences(self.trace), *second.differences(first)}
         return _drawn[key]
+
+    def _traced_anew(self, task: Task) -> Trace:
+        assert isinstance(self.trace, Trace)
+        task = task._replace(init=functools.partial(task.init))
+        again = Present(self.run, lambda name: task).trace
+        return again if isinstance(again, Trace) else self.trace
 
 
 def _name_of(trace: Trace) -> object:
     """Tell programs apart; code on the host may be another in each command."""
     if trace.opaque:
-        return _command.setdefault("name", object())
+        return _caches.command()
     return trace.task, trace.method, trace.data
 
 
@@ -232,13 +241,19 @@ def files_to_compare(
 def _by_program(run: Run, now: Present, by_files: Verdict) -> Verdict:
     """Revise the verdict of the files."""
     if not (stored := sources.traces(run)):
-        return dataclasses.replace(by_files, obstacle="its program was not recorded")
+        obstacle = "its program was not recorded"
+        if (begun := origin.read(run.folder)) and begun.values:
+            obstacle += f", so a change of {sources.listed(begun.values)} is not seen"
+        return dataclasses.replace(by_files, obstacle=obstacle)
     if isinstance(trace := now.trace, str):
         return dataclasses.replace(by_files, obstacle=trace)
     then = min(
         stored, key=lambda x: (not x.is_comparable(trace), bool(x.differences(trace)))
     )
     parts = then.differences(trace)
+    has_other_arguments = len({then.arguments, trace.arguments} - {""}) > 1
+    if has_other_arguments and (parts or trace.opaque) and not by_files.is_outdated:
+        return Verdict(is_outdated=True, event="the script's arguments changed")
     if parts and then.is_comparable(trace):
         if by_files.is_outdated or _is_another_run(run, then, trace, now):
             return Verdict(is_outdated=True, parts=parts, files=by_files.files)

@@ -56,3 +56,10 @@ def test_nothing_is_replaced_if_a_private_name_is_missing(monkeypatch):
     monkeypatch.delattr("jaxlib.weakref_lru_cache.weak_key_weak_value_cache")
     numpy_constants._cache_by_precision.__wrapped__()
     assert calls == []
+
+
+def test_big_endian_numbers_keep_their_values():
+    with numpy_constants.enable_x64():
+        pass
+    ones = np.ones(2, ">f4")
+    assert jax.lax.add(ones, ones).tolist() == [2, 2]

@@ -4,7 +4,7 @@ JAX keeps the converted form of a NumPy array while any trace holds it, and retu
 form in either precision. After a switch, a global array is then read rounded, or makes
 a program fail. ``jax.clear_caches`` does not empty that cache, and JAX's conversion
 cannot be put back. So the first switch replaces it for the whole process, by one that
-differs only in having a cache for each precision.
+has a cache for each precision. It also converts the byte orders that JAX refuses.
 """
 
 import contextlib
@@ -51,6 +51,7 @@ def _cache_by_precision() -> None:
         return
 
     def convert(x: np.ndarray) -> np.ndarray:
+        x = x if x.dtype.isnative else x.astype(x.dtype.newbyteorder("="))
         return TypedNdArray(np.asarray(x, jax.dtypes.canonicalize_dtype(x.dtype)))
 
     caches = {is_on: weak_key_weak_value_cache(convert) for is_on in (False, True)}

@@ -157,7 +157,7 @@ def compression_error(
     payload, _ = as_sent(compressor, key, x, compressor.init(x))
     # A CPU, too, drops a cast to 16 bits and back, if only a long sum reads the result.
     payload = jax.tree.map(
-        lambda a: materialize(a) if jnp.result_type(a).itemsize == 2 else a, payload
+        lambda a: materialize(a) if getattr(a, "itemsize", 0) == 2 else a, payload
     )
     wide = x.astype(jnp.promote_types(x.dtype, jnp.float32))
     decoded = compressor.decompress(payload, x).astype(wide.dtype)

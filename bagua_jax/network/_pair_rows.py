@@ -66,7 +66,12 @@ def read(rows: tabular.Rows, path: Path) -> list[Column]:
             f"bandwidths among {header}. Name one `latency (ms)` or `bandwidth "
             "(Gbit/s)`."
         )
-    return [_column(rows, ends, j, header[j], kinds[j], path) for j in chosen or others]
+    # In other columns a comma may belong to a list, such as the GPUs 0,1.
+    numbers = {row[j] for row in rows.cells for j in others if kinds[j]}
+    return [
+        _column(rows, ends, j, header[j], kinds[j], numbers, path)
+        for j in chosen or others
+    ]
 
 
 def _words(header: str) -> str:
@@ -108,6 +113,7 @@ def _column(
     column: int,
     header: str,
     expected: str,
+    numbers: set[str],
     path: Path,
 ) -> Column:
     def where(i: int, _: int) -> str:
@@ -116,8 +122,7 @@ def _column(
     unit = tabular.unit_in(header) or tabular.unit_in(rows.title)
     unit = unit if unit and expected in ("", unit.kind) else None
     cells = [[row[column]] for row in rows.cells]
-    others = {x for row in rows.cells for j, x in enumerate(row) if j not in ends}
-    found, kind = tabular.numbers(cells, where, unit=unit, others=others)
+    found, kind = tabular.numbers(cells, where, unit=unit, others=numbers)
     if expected == tabular.RATE and not kind:
         raise ValueError(
             f"{path}: the column {header!r} has no unit. Write one into its header, "

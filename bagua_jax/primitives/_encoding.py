@@ -1,7 +1,7 @@
 """Compress a message, and warn if a derivative is taken through it."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Any
 
 import jax
@@ -32,11 +32,19 @@ def encoded(
 
 def warn_if_differentiated(compressor: Compressor, *arrays: jax.Array) -> None:
     """Watch arrays that travel as bytes. The compiled program does not change."""
-    _watcher(compressor.facts.name, compressor.compress)(*arrays)
+    _watcher(compressor.facts.name, _key_of(compressor.compress))(*arrays)
+
+
+def _key_of(compress: Callable[..., Any]) -> Hashable:
+    try:
+        hash(compress)
+    except TypeError:  # such as a plain dataclass
+        return type(compress)
+    return compress
 
 
 @functools.lru_cache
-def _watcher(name: str, compress: Callable[..., Any]) -> Callable[..., Any]:
+def _watcher(name: str, compress: Hashable) -> Callable[..., Any]:
     """Return an identity that warns when it is first differentiated.
 
     ``compress`` tells compressors of one name apart in the cache.

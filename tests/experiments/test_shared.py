@@ -103,7 +103,7 @@ def test_runs_that_cannot_be_batched_are_split_and_the_reason_is_shown(
 
     monkeypatch.setattr(batched, "_MAX_PARAMETERS", 1)
     status, out = sweep(lab, "large", steps=4)
-    assert status == 0 and "gradient_allreduce: 4 runs in 4 programs: a model" in out
+    assert status == 0 and "4 runs take turns in one program: a model" in out
     assert len(load(lab.root / "large")) == 4
 
 

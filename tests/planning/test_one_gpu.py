@@ -14,8 +14,15 @@ import pytest
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config import _files, catalog
 from bagua_jax.experiments.runs import _federated
-from bagua_jax.experiments.runs._federated import epochs
-from bagua_jax.experiments.runs._training import devices, float64, program, stepping
+from bagua_jax.experiments.runs._federated import at_once, epochs
+from bagua_jax.experiments.runs._federated import round as rounds
+from bagua_jax.experiments.runs._training import (
+    devices,
+    float64,
+    program,
+    sharing,
+    stepping,
+)
 from bagua_jax.training._per_worker import convolutions
 
 pytestmark = pytest.mark.plan
@@ -47,13 +54,16 @@ def lowered_steps(run, patch) -> list:
         jitted = jax.jit(function, **options)
 
         def call(*args):
-            found.setdefault(function, jitted.lower(*args))
+            if not any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(args)):
+                found.setdefault(function, jitted.lower(*args))
             return jitted(*args)
 
         return call
 
-    patch.setattr(epochs, "jax", SimpleNamespace(**vars(jax) | {"jit": recording_jit}))
-    patch.setattr(stepping, "compile_once", lambda x, **_: found.update(step=x))
+    recording = SimpleNamespace(**vars(jax) | {"jit": recording_jit})
+    for module in at_once, epochs, rounds:
+        patch.setattr(module, "jax", recording)
+    patch.setattr(sharing, "compile_once", lambda x, _, **__: found.update(step=x))
     patch.setattr(convolutions, "looped", lambda fn, n: fn)  # as on a GPU
     task, data = tasks.with_data(run.task, run.seed, run.workers)
     sources = [stepping.source_of(run, task, data)]
@@ -63,7 +73,7 @@ def lowered_steps(run, patch) -> list:
     if server:
         server.compile(built)
     else:
-        stepping.choose(built, sources)
+        stepping.choose(built, sources, sharing.Grid())
     return [*found.values()]
 
 

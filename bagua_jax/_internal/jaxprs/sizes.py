@@ -1,11 +1,16 @@
-"""The sizes of the arrays that a function computes."""
+"""The sizes of the arrays that a function computes, and its work."""
 
+import math
 from collections.abc import Callable
 from typing import Any
 
 import jax
 
 from bagua_jax._internal.jaxprs import forms
+
+# What other results cost on a CPU, in multiply-adds of a matrix product.
+_OF_ELEMENT = 2
+_OF_RANDOM_NUMBER = 100
 
 
 def largest_array(fn: Callable[..., Any], *args: Any) -> int:
@@ -23,3 +28,36 @@ def largest_array(fn: Callable[..., Any], *args: Any) -> int:
     )
     arrays: list[Any] = [x for x in types if hasattr(x, "dtype")]
     return max((x.size * x.dtype.itemsize for x in arrays), default=0)
+
+
+def operations_in_loop(jaxpr: Any) -> float:
+    """Estimate the work of a jaxpr as the body of a loop, in multiply-adds.
+
+    It is infinite for callbacks and for loops of unknown length. So it is for
+    convolutions on a CPU, which XLA runs many times slower inside a loop.
+
+    >>> import jax.numpy as jnp
+    >>> operations_in_loop(jax.make_jaxpr(jnp.dot)(jnp.ones((2, 50)), jnp.ones(50)))
+    100
+    """
+    return sum(map(_operations, forms.Body.of(jaxpr).jaxpr.eqns))
+
+
+def _operations(eqn: Any) -> float:
+    form = forms.nested(eqn)
+    if isinstance(form, forms.While | forms.Kernel) or "callback" in eqn.primitive.name:
+        return math.inf
+    if form is not None:
+        repeats = form.length if isinstance(form, forms.Scan) else 1
+        return repeats * sum(map(operations_in_loop, forms.called(eqn)))
+    elements = sum(getattr(x.aval, "size", 0) for x in eqn.outvars)
+    if eqn.primitive is jax.lax.dot_general_p:
+        (summed, _), _ = eqn.params["dimension_numbers"]
+        return elements * math.prod(eqn.invars[0].aval.shape[i] for i in summed)
+    if eqn.primitive is jax.lax.conv_general_dilated_p:
+        if jax.default_backend() == "cpu":
+            return math.inf
+        kernel = eqn.invars[1].aval
+        features = kernel.shape[eqn.params["dimension_numbers"].rhs_spec[0]]
+        return elements * kernel.size / features
+    return elements * (_OF_RANDOM_NUMBER if forms.is_generator(eqn) else _OF_ELEMENT)

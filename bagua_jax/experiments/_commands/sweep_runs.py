@@ -20,9 +20,13 @@ from bagua_jax.experiments.runs._files.folders import SUMMARY, require_writable
 from bagua_jax.experiments.runs._processes import attempts, slurm, supervise
 
 if TYPE_CHECKING:
+    from bagua_jax.experiments.runs._training.sharing import Grid
     from bagua_jax.experiments.tasks import Task
 
     Load = Callable[[str], Task]
+
+_Ends = Iterator[list[tuple[Run, dict[str, Any] | RunError]]]
+"""Lists of runs that have ended together, each with its summary or its error."""
 
 _IN_USE = "another process is working in"  # a second job has failed, and not the run
 
@@ -83,7 +87,7 @@ def train_runs(runs: Sequence[Run], load: "Load", console) -> list[RunError]:
 
     kinds: dict[str, list[Run]] = {}
     failures: list[RunError] = []
-    finished = 0
+    waiting: set[Path] = set()
 
     def note_failure(error: RunError) -> None:
         if failures:  # a traceback holds the state of its run, so keep only the first
@@ -91,19 +95,22 @@ def train_runs(runs: Sequence[Run], load: "Load", console) -> list[RunError]:
         failures.append(error)
 
     for run in runs:
+        kinds.setdefault(batched.kind(run), []).append(run)
         if (run.folder / SUMMARY).exists():
-            finished += 1
             end = _train_single(run, load(run.task))  # repairs damaged files
             if isinstance(end, RunError):
                 note_failure(end)
         else:
-            kinds.setdefault(batched.kind(run), []).append(run)
-    if firsts := [own[0] for own in kinds.values()]:  # report mistakes once
-        with failing([run for own in kinds.values() for run in own]):
+            waiting.add(run.folder)
+    finished = len(runs) - len(waiting)
+    groups = [own for x in kinds.values() if (own := _among(x, waiting))]
+    if firsts := [own[0] for own in groups]:  # report mistakes once
+        with failing(_among(runs, waiting)):
             checks.try_out_settings(firsts, load(firsts[0].task), console.print)
     begun, done, names = time.monotonic(), 0, display_names(runs)
-    for own in _failed_last([*kinds.values()]):
-        for ended in _train_batched(own, load(own[0].task), console):
+    for own in _failed_last(groups):
+        alike = kinds[batched.kind(own[0])]
+        for ended in _train_kind(alike, waiting, load(own[0].task), console):
             for run, end in ended:
                 done += 1
                 if isinstance(end, RunError):
@@ -136,41 +143,45 @@ def _failed_last(groups: list[list[Run]]) -> list[list[Run]]:
     return sorted(groups, key=lambda runs: max(map(failures, runs)))
 
 
-def _train_batched(
-    runs: Sequence[Run], task: "Task", console
-) -> Iterator[list[tuple[Run, dict[str, Any] | RunError]]]:
-    """Train runs that can be batched into one program (equal ``batched.kind``).
+def _among(runs: Sequence[Run], folders: set[Path]) -> list[Run]:
+    return [run for run in runs if run.folder in folders]
 
-    Yield a list for each program, which pairs each run with its summary or with the
-    reason why it failed. If a batch fails, it is split into groups of runs that differ
-    only in their seed. If such a group fails, its runs are trained one by one.
-    """
-    from bagua_jax.experiments.runs._training import batched, progress, train
 
-    def say(parts: int, reason: str) -> None:
-        line = f"{runs[0].label}: {len(runs)} runs in {parts} programs: {reason}"
-        console.print(line, soft_wrap=True)
+def _train_kind(
+    runs: Sequence[Run], waiting: set[Path], task: "Task", console
+) -> _Ends:
+    """Train the waiting ones among runs of one kind, in the fewest programs."""
+    from bagua_jax.experiments.runs._training import batched, scalars
+    from bagua_jax.experiments.runs._training.sharing import Grid
+
+    needed = scalars.needed_to_compile(runs, task) if len(runs) > 1 else []
+    parts = batched.splits(runs, needed) if needed else [runs]
+    parts = [part for part in parts if _among(part, waiting)]
+    if len(parts) > 1:
+        fields = " and ".join(map(scalars.name, needed))
+        reason = f"{fields} {'are' if needed[1:] else 'is'} needed at compile time"
+        _say(console, _among(runs, waiting), f"in {len(parts)} programs", reason)
+    for part in parts:
+        yield from _train_batched(_among(part, waiting), Grid(part), task, console)
+
+
+def _train_batched(runs: Sequence[Run], grid: "Grid", task: "Task", console) -> _Ends:
+    """Train runs of a grid at once; if that does not pay or fails, they take turns."""
+    from bagua_jax.experiments.runs._training import batched, train
 
     reason = batched.cannot_batch_reason(runs[0], task) if len(runs) > 1 else ""
-    if reason:
-        say(len(runs), reason)
-    has_lines = slurm.job() or progress.is_in_notebook()
-    log = console if has_lines else progress.silent()
-    if reason or len(runs) == 1:
-        for (run,) in _failed_last([[run] for run in runs]):
-            yield [(run, _train_single(run, task, log))]
-        return
-    bar = console if console.is_terminal else log
-    for batch in batched.batches(runs):
-        try:
-            with attempts.training(batch):
-                ends = train.execute_together(batch, task, bar)
-        except Exception as error:  # a faulty run fails again when trained separately
-            parts = batched.splits(batch)
-            is_ours = isinstance(error, ConfigError | RunError)
-            say(len(parts), str(error) if is_ours else describe_exception(error))
-            for part in parts:
-                yield from _train_batched(part, task, console)
+    for batch in [runs] if reason else batched.batches(runs):
+        cause = reason
+        ends = None
+        if len(batch) > 1 and not reason:
+            bar = console if console.is_terminal else _log(console)
+            try:
+                with attempts.training(batch):
+                    ends = train.execute_together(batch, task, bar, grid)
+            except Exception as error:  # a faulty run fails again in its turn
+                cause = _in_words(error)
+        if ends is None:
+            yield from _train_in_turns(batch, grid, cause, task, console)
             continue
         yield [
             (run, _failure(run, end) if isinstance(end, Exception) else end)
@@ -178,7 +189,56 @@ def _train_batched(
         ]
 
 
-def _train_single(run: Run, task: "Task", console=None) -> dict[str, Any] | RunError:
+def _train_in_turns(
+    runs: Sequence[Run], grid: "Grid", reason: str, task: "Task", console
+) -> _Ends:
+    """Train runs one by one in their grid's program; if that fails, each in its own."""
+    from bagua_jax.experiments.runs._training import in_turns
+    from bagua_jax.experiments.runs._training.sharing import CannotShare
+
+    left = [run for (run,) in _failed_last([[run] for run in runs])]
+    if not (obstacle := in_turns.obstacle(runs[0])):
+        _say(console, runs, "take turns in one program", reason)
+        try:
+            while left:
+                end = _train_single(left[0], task, _log(console), grid)
+                yield [(left.pop(0), end)]
+        except CannotShare as error:
+            obstacle = _in_words(error.__cause__ or error)
+    _say(console, left, f"in {len(left)} programs", obstacle)
+    for run in left:
+        yield [(run, _train_single(run, task, _log(console)))]
+
+
+def _say(console, runs: Sequence[Run], how: str, reason: str) -> None:
+    if len(runs) > 1:
+        line = f"{runs[0].label}: {len(runs)} runs {how}: {reason}"
+        console.print(line, soft_wrap=True)
+
+
+def _in_words(error: BaseException) -> str:
+    """Say why a program for several runs has failed."""
+    import jax
+
+    cause: BaseException | None = error
+    while cause:
+        if isinstance(cause, jax.errors.JAXTypeError):
+            return "their code needs a number at compile time"
+        cause = cause.__cause__
+    is_ours = isinstance(error, ConfigError | RunError)
+    return str(error) if is_ours else describe_exception(error)
+
+
+def _log(console):
+    """Return the console for the progress of a single run."""
+    from bagua_jax.experiments.runs._training import progress
+
+    return console if slurm.job() or progress.is_in_notebook() else progress.silent()
+
+
+def _train_single(
+    run: Run, task: "Task", console=None, grid: "Grid | None" = None
+) -> dict[str, Any] | RunError:
     """Train one run; return its summary, or why it failed."""
     from bagua_jax.experiments import tasks
     from bagua_jax.experiments.runs._training import float64, progress, train
@@ -188,7 +248,7 @@ def _train_single(run: Run, task: "Task", console=None) -> dict[str, Any] | RunE
             with failing([run]), float64.if_asked(run):
                 data = tasks.data_of(task, run.seed, run.workers)
             return train.execute(
-                run, task, data, console or progress.silent(), reuse=True
+                run, task, data, console or progress.silent(), reuse=True, grid=grid
             )
     except train.Stopped:  # only this process has failed, and the others wait for it
         raise

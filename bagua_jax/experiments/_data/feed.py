@@ -92,8 +92,8 @@ class Feed(NamedTuple):
         Each epoch has a new order. Its last batch is filled from the start of it.
         """
         own, epochs = self.members[client], self.run.local_epochs or 1
-        if self.draw is None:  # powers of two, because each shape is compiled
-            size = min(1 << (len(own) - 1).bit_length(), self.batch_size)
+        if self.draw is None:
+            size = self.full_length(len(own))
             batch = jax.tree.map(lambda x: x[0], self.whole([client], size))
             yield from [batch] * epochs
             return
@@ -101,6 +101,10 @@ class Feed(NamedTuple):
         shape = -(-len(own) // self.batch_size), self.batch_size
         for _ in range(epochs):
             yield from map(self.take, np.resize(rng.permutation(own), shape))
+
+    def full_length(self, samples: int) -> int:
+        """Round a full batch up to a power of two, because each shape is compiled."""
+        return min(1 << (samples - 1).bit_length(), self.batch_size)
 
     def one_of_each_shape(self) -> list[int]:
         """Return a client for each shape that :meth:`local_batches` yields."""

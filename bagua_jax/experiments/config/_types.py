@@ -73,7 +73,8 @@ def check_value(value: Any, hint: Any, name: str) -> Any:
     """
     kind, options = typing.get_origin(hint), typing.get_args(hint)
     if isinstance(hint, type) and dataclasses.is_dataclass(hint):
-        return parse_dataclass(hint, value, name + ".")
+        is_parsed = isinstance(value, hint)
+        return value if is_parsed else parse_dataclass(hint, value, name + ".")
     if kind is Literal:
         if value not in options:
             raise unknown(name, value, map(str, options), "choice")

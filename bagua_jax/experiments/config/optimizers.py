@@ -185,7 +185,8 @@ def _step_decay(
             "step_decay: milestones must be shares of the run between 0 and 1, such as "
             f"[0.5, 0.75] for epochs 150 and 225 of 300; got {quote(milestones)}."
         )
-    if min(peak, factor) <= 0 or min(warmup_steps, start or 0) < 0:
+    is_traced = any(isinstance(x, jax.Array) for x in (peak, factor, start))
+    if not is_traced and (min(peak, factor) <= 0 or min(warmup_steps, start or 0) < 0):
         raise ValueError(
             "step_decay: peak and factor must be positive, and warmup_steps and start "
             f"at least 0; got {peak}, {factor}, {warmup_steps} and {start}."
@@ -282,7 +283,16 @@ def _read_schedule(value: Any, where: str) -> tuple[str, Any, dict[str, Any], bo
         )
     parameters = names.signature(factory)
     spans_run = bool(parameters.pop("steps", None))
-    return name, factory, names.bind(name, parameters, given, where), spans_run
+    return name, factory, _bind(name, parameters, given, where), spans_run
+
+
+def _bind(
+    name: str, known: dict[str, inspect.Parameter], given: dict[Any, Any], where: str
+) -> dict[str, Any]:
+    """Check arguments, except those that a sweep traces: it has checked them."""
+    inputs = {k: v for k, v in given.items() if isinstance(v, jax.Array)}
+    written = {k: v for k, v in given.items() if k not in inputs}
+    return names.bind(name, known, written, where) | inputs
 
 
 # --- optimizers ---
@@ -389,11 +399,7 @@ def build(
         if name not in known:
             own, what = ["learning_rate", *known], f"parameter of {chosen.name}"
             raise unknown(f"{where}.{name} = {quote(value)}", name, own, what)
-    # If several runs are compiled as one program, some arguments are traced arrays. Do
-    # not check those here: their values were checked while they were still numbers.
-    inputs = {k: v for k, v in given.items() if isinstance(v, jax.Array)}
-    written = {k: v for k, v in given.items() if k not in inputs}
-    arguments = names.bind(chosen.name, known, written, where) | inputs
+    arguments = _bind(chosen.name, known, given, where)
     for name, value in arguments.items():
         if name.endswith("mask") and isinstance(value, str):
             arguments[name] = mask(value, f"{where}.{name}", layers)

@@ -28,6 +28,7 @@ from bagua_jax.experiments.runs._federated.roles import (
 from bagua_jax.experiments.runs._federated.round import Round
 from bagua_jax.experiments.runs._training import stepping
 from bagua_jax.experiments.runs._training.needs import needs_of
+from bagua_jax.experiments.runs._training.sharing import Grid
 from bagua_jax.experiments.tasks import Task
 
 _NOTED_BYTES = 10**8  # a cohort's memory is printed from this size on
@@ -42,19 +43,21 @@ def check(run: Run, task: Task, data: Feed, say: Callable[[str], None]) -> None:
         return
     roles = fields.with_unread(find(whole, task), task)
     source = stepping.Source(run, data, needs=needs_of(run, task))
-    needed = memory.cohort_bytes(roles, checked_round(roles, task, source))
+    needed = memory.cohort_bytes(roles, checked_round(roles, task, source, Grid()))
     if needed >= _NOTED_BYTES:
         say(f"{run.label}: the cohort needs about {needed / 1e9:,.1f} GB on a device.")
 
 
-def checked_round(roles: Roles, task: Task, source: stepping.Source) -> Round | None:
+def checked_round(
+    roles: Roles, task: Task, source: stepping.Source, grid: Grid
+) -> Round | None:
     """Check a run with a server; return its round, if it has ``local_epochs``."""
     run = source.run
     functions = None
     if run._is_by_rounds:
-        if unfit := _unfit_optimizer(run, task):
+        if unfit := grid.once("optimizer", lambda: _unfit_optimizer(run, task)):
             raise ConfigError(unfit)
-        functions = Round(roles, task)
+        functions = grid.once("round", lambda: Round(roles, task))
     is_weighted = source.needs.reads & {"weight", "size"}
     if run._is_by_size and not (is_weighted or (functions and functions.is_adapted)):
         raise ConfigError(

@@ -71,6 +71,7 @@ class Dealer:
         self.local = [x for x in devices if x.process_index == jax.process_index()]
         self.whole = NamedSharding(self._mesh, P())
         self._stack: Tree = None  # every round overwrites it
+        self._shapes: list[tuple[int, ...]] = []  # of its rows; samples differ by seed
         self._put: Callable[..., Tree] | None = None
 
     def copies(self, tree: Tree) -> dict[Device, Tree]:
@@ -107,7 +108,9 @@ class Dealer:
             # A device that has no more clients sends its last one again.
             slots = np.array([hand[: turn + 1][-1] for hand in hands.values()])
             rows = self.joined(newest.values(), are_rows=True)
-            if self._put is None:
+            shapes = [x.shape for x in jax.tree.leaves(rows)]
+            if self._put is None or shapes != self._shapes:
+                self._shapes = shapes
                 self._stack, self._put = self._new_stack(rows)
             self._stack = jax.block_until_ready(self._put(self._stack, rows, slots))
         return self._stack

@@ -1,5 +1,6 @@
 """Take rounds of ``local_epochs``: each device trains its clients one by one."""
 
+import functools
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -10,6 +11,7 @@ from bagua_jax import processes
 from bagua_jax._internal import debugging
 from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax._internal.system import stopping
+from bagua_jax.experiments.runs._federated.at_once import AtOnce
 from bagua_jax.experiments.runs._federated.dealing import Dealer, Device
 from bagua_jax.experiments.runs._federated.parts import (
     Tree,
@@ -22,35 +24,54 @@ from bagua_jax.experiments.runs._federated.roles import (
     Role,
     RoundState,
 )
-from bagua_jax.experiments.runs._federated.round import Handover, Outcome, Round
+from bagua_jax.experiments.runs._federated.round import Handover, Jitted, Outcome, Round
 from bagua_jax.experiments.runs._processes.supervise import beat
 from bagua_jax.experiments.runs._training import devices, reports
+from bagua_jax.experiments.runs._training.sharing import Grid
 from bagua_jax.experiments.runs._training.step import Inputs
 
 
 class Epochs:
     """Takes one round in each call. Between rounds, each process has all state."""
 
-    def __init__(self, functions: Round, population: Population, state: RoundState):
+    def __init__(
+        self, functions: Round, population: Population, state: RoundState, grid: Grid
+    ):
         self._round = functions
         self._population = population
         self._source = population.source
         self._run = run = population.roles.run
         # A second gradient in the last step needs a client's whole model.
         divides = not functions.needs_samples
-        self._dealer = Dealer(devices.for_cohorts(run), run.taking, divides=divides)
-        self._begin = jax.jit(functions.begin)
+        used = devices.for_cohorts(run)
+        self._dealer = grid.once(
+            "dealer", lambda: Dealer(used, run.taking, divides=divides)
+        )
+        jitted = grid.once("jitted round", lambda: Jitted(functions, grid))
+        numbers = grid.numbers(run)
+        self._begin = functools.partial(jitted.begin, numbers)
         self._local_step = debugging.watched(
-            jax.jit(functions.local_step),
+            functools.partial(jitted.local_step, numbers),
             lambda x: (x.state, x.updates, reports.loss_in(x.report)),
         )
-        self._hand_over = jax.jit(functions.hand_over)
+        self._hand_over = jitted.hand_over
         whole: Tree = self._dealer.whole
-        end = jax.jit(functions.end, out_shardings=Outcome(whole, None, whole, whole))
-        self._end = debugging.watched(end, lambda x: (x.server, x.clients))
+        shardings = Outcome(whole, None, whole, whole)
+        end = grid.once("end", lambda: jax.jit(jitted.end, out_shardings=shardings))
+        self._end = debugging.watched(
+            functools.partial(end, numbers), lambda x: (x.server, x.clients)
+        )
         self._beating = threading.Lock()
         self._signals = stopping.of_this_thread()
-        if not debugging.is_on():  # its round is no part of the run
+        self._at_once: AtOnce | None = None
+        if debugging.is_on():  # the round that compiles is no part of the run
+            return
+        at_once = AtOnce(jitted, population, grid, used[0])
+        if len(used) == processes.count() == 1 and at_once.pays(state.cohort):
+            self._at_once = at_once
+            population.begin(state)
+            at_once.take(state.cohort, 0, self._number(0))
+        else:
             self._compile(state.cohort)
 
     def take(
@@ -62,11 +83,35 @@ class Epochs:
         ones can be saved in time. The state then stays, and there is no report.
         """
         who, _ = self._source.cohort(step)
+        means = _Means(len(who), self._source.needs.records)
+        train = self._in_one_call if self._at_once else self._step_by_step
+        outcome = train(state.cohort, step, means)
+        if outcome is None:
+            return state, []
+        server = outcome.server
+        if store := self._population.store:
+            server = merge(server, store.put(who, outcome.clients))
+        return RoundState(server, None, outcome.unequal), [
+            means.with_last(outcome.numbers)
+        ]
+
+    def _number(self, step: int) -> np.int32:
+        return np.int32(self._source.counter + step)
+
+    def _in_one_call(self, server: Tree, step: int, means: "_Means") -> Outcome | None:
+        assert self._at_once is not None
+        outcome, of_clients = self._at_once.take(server, step, self._number(step))
+        for slot, numbers in enumerate(of_clients):
+            means.add_client(slot, numbers)
+        beat("step", self._run.label, step + 1)
+        return None if self._signals.is_overdue else outcome
+
+    def _step_by_step(self, server: Tree, step: int, means: "_Means") -> Outcome | None:
+        who, _ = self._source.cohort(step)
         facts = self._source.facts(step)
         steps = self._source.feed.local_steps(who)
-        servers = self._dealer.copies(state.cohort)
+        servers = self._dealer.copies(server)
         starts = {device: merge(x, self._begin(x)) for device, x in servers.items()}
-        means = _Means(len(who), self._source.needs.records)
         abandoned: dict[Device, Handover] = {}
 
         def train(device: Device, slot: int) -> Handover:
@@ -87,14 +132,10 @@ class Epochs:
 
         handovers = self._dealer.collect(train, steps)
         if not means.gather(is_whole=not abandoned):
-            return state, []
+            return None
         outcome = self._finish(servers, handovers, step)
         server = jax.tree.map(lambda x: x.addressable_data(0), outcome.server)
-        if store := self._population.store:
-            server = merge(server, store.put(who, outcome.clients))
-        return RoundState(server, None, outcome.unequal), [
-            means.with_last(outcome.numbers)
-        ]
+        return outcome._replace(server=server)
 
     def _with_own_leaves(self, start: Tree, slot: int, client: int) -> Tree:
         start = merge(
@@ -143,7 +184,7 @@ class Epochs:
     ) -> Outcome:
         facts = self._source.facts(step)
         steps = self._source.feed.local_steps(facts.id)
-        number = np.int32(self._source.counter + step)
+        number = self._number(step)
         server = self._dealer.joined(servers.values())
         return jax.block_until_ready(self._end(server, handovers, facts, number, steps))
 

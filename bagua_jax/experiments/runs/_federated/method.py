@@ -4,6 +4,7 @@ Each client takes all steps but its last one alone. The cohort takes the last st
 together, and only there the algorithm may communicate.
 """
 
+import copy
 import functools
 import operator
 import warnings
@@ -23,7 +24,7 @@ from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax._internal.local_steps import Briefing, ClientFacts, Place, UnequalSteps
 from bagua_jax._internal.workarounds import differences
-from bagua_jax.experiments.config import _rounds, catalog, names
+from bagua_jax.experiments.config import Run, _rounds, catalog, names
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._federated.parts import (
     Mask,
@@ -82,6 +83,12 @@ class Method:
         self._example = Call(params, state, params, facts, one, one, one)
         self.changes: Mask = None
         self._check(self._trace(is_last=False), self._trace(is_last=True))
+
+    def of_run(self, run: Run) -> "Method":
+        """Return the method of a run that differs only in its numbers."""
+        other = copy.copy(self)
+        other._run = run
+        return other
 
     def alone(self, call: Call, fns: GradientFns) -> Result:
         """Take a step before the last one, outside of any axis."""

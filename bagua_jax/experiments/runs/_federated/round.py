@@ -9,6 +9,7 @@
     server = end(server, all handovers)
 """
 
+import copy
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -20,7 +21,7 @@ from bagua_jax import branches
 from bagua_jax._internal import remainders
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.local_steps import ClientFacts
-from bagua_jax.experiments.config import _building
+from bagua_jax.experiments.config import Run, _building
 from bagua_jax.experiments.runs._federated.adapter import Adapter
 from bagua_jax.experiments.runs._federated.agreement import average, find_unequal
 from bagua_jax.experiments.runs._federated.choosing import method_of, shape_of
@@ -43,6 +44,7 @@ from bagua_jax.experiments.runs._federated.roles import (
 )
 from bagua_jax.experiments.runs._training import gradients, reports
 from bagua_jax.experiments.runs._training.needs import AXIS, needs_of
+from bagua_jax.experiments.runs._training.sharing import Grid, Numbers
 from bagua_jax.experiments.runs._training.step import Inputs
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.training._per_worker import convolutions
@@ -136,6 +138,14 @@ class Round:
             ),
             self.changing,
         )
+
+    def of_run(self, run: Run) -> "Round":
+        """Return the round of a run that differs only in its numbers."""
+        other = copy.copy(self)
+        other._run = run
+        other._chain = _building.chain_of(run, self._task.stacks())
+        other._method = self._method.of_run(run)
+        return other
 
     @property
     def handover_shapes(self) -> Handover:
@@ -272,6 +282,30 @@ class Round:
 
         whole = samples.batch if samples.whole is None else samples.whole
         return extra_args(on(samples.batch, self._run.accumulate), on(whole, 1))
+
+
+class Jitted:
+    """The functions of a :class:`Round`, for all runs of a grid.
+
+    ``begin``, ``local_step`` and ``end`` first take the numbers of a run.
+    """
+
+    def __init__(self, functions: Round, grid: Grid):
+        def with_numbers(method: Callable[..., Tree]) -> Callable[..., Tree]:
+            def call(numbers: Numbers, *args: Tree) -> Tree:
+                if not numbers:
+                    return method(functions, *args)
+                run = grid.with_numbers(functions._run, numbers)
+                return method(functions.of_run(run), *args)
+
+            call.__name__ = method.__name__
+            return jax.jit(call)
+
+        self.round = functions
+        self.begin = with_numbers(Round.begin)
+        self.local_step = with_numbers(Round.local_step)
+        self.hand_over = jax.jit(functions.hand_over)
+        self.end = with_numbers(Round.end)
 
 
 def _with_task_key(state: Part, server: Tree, half: int) -> Part:

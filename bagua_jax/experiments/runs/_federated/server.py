@@ -1,5 +1,6 @@
 """The server of a run, as the training loop sees it."""
 
+import dataclasses
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -24,6 +25,7 @@ from bagua_jax.experiments.runs._federated.roles import (
 )
 from bagua_jax.experiments.runs._training import stepping
 from bagua_jax.experiments.runs._training.program import Program
+from bagua_jax.experiments.runs._training.sharing import Grid
 from bagua_jax.experiments.tasks import Task
 
 Take = Callable[[Tree, int, int], tuple[Tree, Sequence[Any]]]
@@ -31,7 +33,7 @@ Take = Callable[[Tree, int, int], tuple[Tree, Sequence[Any]]]
 
 
 def server_of(
-    run: Run, task: Task, sources: Sequence[stepping.Source]
+    run: Run, task: Task, sources: Sequence[stepping.Source], grid: Grid | None = None
 ) -> "Server | None":
     """Return the server of runs that share a program, if they have one.
 
@@ -42,7 +44,9 @@ def server_of(
     if not _server.has_server(run):
         checks.require_no_server_needed(run, task)
         return None
-    return Server(fields.with_unread(find(run, task), task), task, sources)
+    grid = grid or Grid()
+    roles = grid.once("roles", lambda: fields.with_unread(find(run, task), task))
+    return Server(dataclasses.replace(roles, run=run), task, sources, grid)
 
 
 class Server:
@@ -53,20 +57,25 @@ class Server:
         populations: the clients of each run.
     """
 
-    def __init__(self, roles: Roles, task: Task, sources: Sequence[stepping.Source]):
+    def __init__(
+        self, roles: Roles, task: Task, sources: Sequence[stepping.Source], grid: Grid
+    ):
         if roles.is_hosted and len(sources) > 1:
             raise RunError("the state of their clients is on the host")
         self._roles = roles
-        self._round = checks.checked_round(roles, task, sources[0])
+        self._grid = grid
+        self._round = checks.checked_round(roles, task, sources[0], grid)
         self.cohorts = Lockstep(roles)
         self.populations = [Population(roles, source) for source in sources]
 
     def compile(self, program: Program) -> Take:
         """Compile all that a round needs, so that no measured time includes that."""
         if self._round:
-            take = Epochs(self._round, self.populations[0], program.state).take
+            (population,) = self.populations
+            take = Epochs(self._round, population, program.state, self._grid).take
         else:
-            take = stepping.choose(program, [x.source for x in self.populations]).take
+            sources = [x.source for x in self.populations]
+            take = stepping.choose(program, sources, self._grid).take
             if self._roles.is_hosted:
                 take = functools.partial(self._with_store, take)
 

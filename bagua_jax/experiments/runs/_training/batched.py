@@ -7,9 +7,7 @@ get faster, and expensive ones a little slower (``python -m benchmarks.shared_ru
 """
 
 import contextlib
-import copy
 import dataclasses
-import json
 import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, cast
@@ -21,7 +19,8 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers
 from bagua_jax.experiments._data.feed import feed
-from bagua_jax.experiments.config import Run, _arguments, _building, catalog
+from bagua_jax.experiments.config import Run, _building, catalog
+from bagua_jax.experiments.runs._training import scalars
 from bagua_jax.experiments.runs._training.gradients import gradient, is_stateful
 from bagua_jax.experiments.runs._training.needs import needs_of
 from bagua_jax.experiments.runs._training.program import (
@@ -32,6 +31,9 @@ from bagua_jax.experiments.runs._training.program import (
     host_text,
     initial_params,
 )
+from bagua_jax.experiments.runs._training.scalars import kind as kind
+from bagua_jax.experiments.runs._training.scalars import with_inputs
+from bagua_jax.experiments.runs._training.sharing import Grid
 from bagua_jax.experiments.runs._training.step import Turn
 from bagua_jax.experiments.tasks import Task, data_of
 
@@ -45,47 +47,27 @@ than it saves by tracing only once."""
 _MAX_WORKERS = 1_024
 """Maximum number of workers, summed over all runs that are batched together."""
 
-_ArgumentKey = tuple[str, str]  # ("run", "algorithm" or "optimizer", argument name)
-
-
-def _traceable_arguments(run: Run) -> dict[_ArgumentKey, int | float]:
-    """Return the seed and the float arguments of a run, which can be program inputs."""
-    run, _ = _building.evaluate(run)
-    own = {("algorithm", k): v for k, v in run.algorithm.arguments.items()}
-    own |= {("optimizer", k): v for k, v in vars(run.optimizer).items()}
-    return {
-        place: value
-        for place, value in own.items()
-        if type(value) is float or (place[1] == "seed" and type(value) is int)
-    }
-
-
-def kind(run: Run) -> str:
-    """Return a key; runs with equal keys can be batched into one program."""
-    facts: dict[str, Any] = run.identity | {"seed": None}
-    for place, name in _traceable_arguments(run):
-        facts[place] = facts[place] | {name: "a number"}
-    return json.dumps([run.label, run._version, facts], sort_keys=True)
-
 
 def cannot_batch_reason(run: Run, task: Task) -> str:
-    """Return why a run cannot share a program with others, or "" if it can."""
+    """Return why a run cannot be batched with others, or "" if it can."""
     if run.where != "simulate":
         return f"where is {run.where}"
     for name in ("track", "resume_from", "start_from", "local_epochs"):
         if getattr(run, name):
             return f"{name} is set"
+    if 2 * run.workers > _MAX_WORKERS:
+        return f"a run has {run.workers:,} workers"
     like = jax.eval_shape(task.init, jax.random.key(0))
     size = sum(math.prod(x.shape) for x in jax.tree.leaves(like))
     if size > _MAX_PARAMETERS:
-        return f"a model of {size:,} parameters trains just as fast in its own program"
+        return f"a model of {size:,} parameters is no faster in a batch of runs"
     # Ignore errors in the task here: they are reported when the run is trained.
     with contextlib.suppress(Exception):
         work = flops(run, task) if jax.default_backend() == "cpu" else 0
         if work > max(_MAX_STEP_FLOPS, _MAX_RUN_FLOPS / run.steps):
             return (
-                f"{run.steps:,} steps of {work / 1e6:,.0f} MFLOP run just as fast in "
-                "their own program"
+                f"{run.steps:,} steps of {work / 1e6:,.0f} MFLOP are no faster in "
+                "a batch of runs"
             )
     return ""
 
@@ -115,16 +97,19 @@ def batches(runs: Sequence[Run]) -> Iterator[Sequence[Run]]:
         yield runs[first : first + each]
 
 
-def splits(runs: Sequence[Run]) -> list[Sequence[Run]]:
+def splits(
+    runs: Sequence[Run], places: Sequence[scalars.Place] = ()
+) -> list[Sequence[Run]]:
     """Split runs that cannot share a program into smaller groups.
 
-    Runs that differ only in their seed stay together. If that leaves a single group,
-    each run gets its own group.
+    Runs with equal numbers at ``places`` stay together; by default those that differ
+    only in their seed. If that leaves a single group, each run gets its own group.
     """
-    found: dict[str, list[Run]] = {}
+    found: dict[tuple, list[Run]] = {}
     for run in runs:
-        own = {k: v for k, v in _traceable_arguments(run).items() if k[1] != "seed"}
-        found.setdefault(repr(own), []).append(run)
+        numbers = scalars.of(run)
+        chosen = places or sorted(numbers.keys() - scalars.SEEDS)
+        found.setdefault(tuple(numbers[x] for x in chosen), []).append(run)
     return [*found.values()] if len(found) > 1 else [[run] for run in runs]
 
 
@@ -136,6 +121,7 @@ def build(
     *,
     roles: Cohorts | None = None,
     shared: Sequence[int] | None = None,
+    grid: Grid | None = None,
 ) -> Program:
     """Make one program of several runs with the same :func:`kind`.
 
@@ -147,18 +133,18 @@ def build(
         roles: for runs with a server. The workers are then one cohort.
         shared: for each run, the index of its batch among those that a step gets. By
             default a step gets one for each run.
+        grid: if the runs are a part of one, so that all parts have the same inputs.
 
     Raises:
         Exception: if the algorithm needs the concrete value of an argument that is
             traced here, for example to check its range.
     """
-    run, listed = runs[0], [_traceable_arguments(run) for run in runs]
-    if is_stateful(task) or "seed" in needs_of(run, task).reads:  # keys depend on it
-        for own, each in zip(listed, runs, strict=True):
-            own["run", "seed"] = each.seed
-    differ = [k for k in listed[0] if len({own[k] for own in listed}) > 1]
+    run, listed = runs[0], [*map(scalars.of, runs)]
+    grid = grid or Grid(runs)
+    has_keys = is_stateful(task) or "seed" in needs_of(run, task).reads
+    differ = [x for x in grid.places if has_keys or x != scalars.SEED]
     real = np.float64 if run.compute == "float64" else np.float32
-    dtypes = [np.int32 if name == "seed" else real for _, name in differ]
+    dtypes = [np.int32 if x in scalars.SEEDS else real for x in differ]
     numbers = [
         [dtype(own[place]) for place, dtype in zip(differ, dtypes, strict=True)]
         for own in listed
@@ -189,6 +175,7 @@ def build(
             Turn(batch, np.zeros(run.taking, np.int32), None),
             Turn(0, 0, None),
         )
+    start, step = grid.once("batched functions", lambda: (start, step))
     states = [start(*own) for own in zip(initial, numbers, strict=True)]
     table = jax.tree.map(lambda *x: np.stack(x), *numbers)
     batch = jax.tree.map(lambda x: np.broadcast_to(x, (len(runs), *x.shape)), batch)
@@ -200,19 +187,22 @@ def build(
     def step_all_runs(table, state, batch):
         if shared is None:
             return jax.vmap(step, (axes, batch_axes, 0), (axes, 1))(state, batch, table)
-        grid, back = _grid(shared)
-        of_batch = jax.vmap(step, (axes, None, 0), (axes, 1), axis_size=grid.shape[1])
-        state = jax.tree.map(lambda is_own, x: x[grid] if is_own else x, own, state)
+        rows, back = _grid(shared)
+        of_batch = jax.vmap(step, (axes, None, 0), (axes, 1), axis_size=rows.shape[1])
+        state = jax.tree.map(lambda is_own, x: x[rows] if is_own else x, own, state)
         state, reports = jax.vmap(of_batch, (axes, batch_axes, 0), (axes, 1))(
-            state, batch, [x[grid] for x in table]
+            state, batch, [x[rows] for x in table]
         )
         state = jax.tree.map(lambda is_own, x: x[back] if is_own else x, own, state)
         return state, reports[:, *back]
 
-    text = host_text(run, task, initial[0])
+    text = grid.once("text", lambda: host_text(run, task, initial[0]))
     stacked = catalog.entry(run.algorithm.name).own_params
     program = Program(workers, states[0], step, None, text, stacked, own)
-    of_all = jax.tree_util.Partial(step_all_runs, jax.device_put(table))
+    seeds = [run.seed for run in runs]
+    layout = tuple(map(seeds.index, seeds)), tuple(jax.tree.leaves(own))
+    of_layout = grid.once(("batched step", layout), lambda: step_all_runs)
+    of_all = jax.tree_util.Partial(of_layout, jax.device_put(table))
     return program._replace(state=program.join(states), step=of_all)
 
 
@@ -227,25 +217,6 @@ def _grid(shared: Sequence[int]) -> tuple[np.ndarray, tuple[np.ndarray, np.ndarr
     grid = np.array([np.resize(row, max(map(len, rows))) for row in rows])
     columns = [shared[:i].count(k) for i, k in enumerate(shared)]
     return grid, (np.array(shared), np.array(columns))
-
-
-def with_inputs(run: Run, numbers: dict[_ArgumentKey, Any]) -> Run:
-    """Replace numeric arguments of a run with traced values.
-
-    This skips the range checks, which are impossible for traced values. The concrete
-    values were checked when the runs were created.
-    """
-    run = copy.copy(run)
-    for part in ("algorithm", "optimizer"):
-        object.__setattr__(run, part, copy.copy(getattr(run, part)))
-    arguments = _arguments.of(run.algorithm.arguments).copy()
-    object.__setattr__(run.algorithm, "arguments", arguments)
-    for (part, name), value in numbers.items():
-        if part == "algorithm":
-            arguments[name] = value
-        else:
-            object.__setattr__(run if part == "run" else run.optimizer, name, value)
-    return run
 
 
 def _vmap_axes(own: Any) -> Any:

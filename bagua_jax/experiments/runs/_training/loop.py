@@ -30,12 +30,14 @@ from bagua_jax.experiments.runs._training import (
     devices,
     evaluation,
     float64,
+    in_turns,
     recovery,
     stepping,
 )
 from bagua_jax.experiments.runs._training.member import Member, name_workers
 from bagua_jax.experiments.runs._training.program import Program, build
 from bagua_jax.experiments.runs._training.progress import progress
+from bagua_jax.experiments.runs._training.sharing import CannotShare
 from bagua_jax.experiments.runs._training.step import TrainState
 from bagua_jax.experiments.tasks import Task
 
@@ -69,7 +71,12 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
     label = run.label if len(members) == 1 else f"{run.label}, {len(members)} runs"
     beat("compiling", run.label)
     with console.status(f"{label}: compiling"):
-        loop = _Loop(members, task)
+        try:
+            loop = _Loop(members, task)
+        except Exception as error:
+            if len(members) == 1 and members[0].grid.places:
+                raise CannotShare from error
+            raise
     for start in loop.restore():
         with (
             stopping.delayed() as signals,
@@ -90,7 +97,9 @@ class _Loop:
         self.members, self.task, self.run = members, task, members[0].run
         sources = [member.source(task) for member in members]
         run, first = members[0].before.whole(self.run), sources[0]
-        server = _federated.server_of(run, task, sources)
+        grid = members[0].grid
+        grid.begin(run, task)
+        server = _federated.server_of(run, task, sources, grid)
         for i, member in enumerate(members):
             member.population = server and server.populations[i]
         cohorts = server and server.cohorts
@@ -102,8 +111,10 @@ class _Loop:
             runs = [member.run for member in members]
             shared = stepping.distinct(sources)[1] if first.is_shared else None
             self.program = batched.build(
-                runs, task, workers, [batch], roles=cohorts, shared=shared
+                runs, task, workers, [batch], roles=cohorts, shared=shared, grid=grid
             )
+        elif grid.places:
+            self.program = in_turns.build(grid, run, task, workers, batch, cohorts)
         else:
             self.program = build(
                 run, task, workers, batch, roles=cohorts, donate=True, counts=False
@@ -112,7 +123,7 @@ class _Loop:
         if server:
             self.take = server.compile(self.program)
         else:
-            self.take = stepping.choose(self.program, sources).take
+            self.take = stepping.choose(self.program, sources, grid).take
         self.judge = evaluation.judge_of(run, task, first.feed.batch_size)
         rows = first.feed.take(first.feed.indices(0, [0]))
         doubts = checks.doubts(run, task, first.feed)

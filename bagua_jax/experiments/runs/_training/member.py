@@ -37,6 +37,7 @@ from bagua_jax.experiments.runs._training import (
     stepping,
 )
 from bagua_jax.experiments.runs._training.program import Program
+from bagua_jax.experiments.runs._training.sharing import Grid
 from bagua_jax.experiments.runs._training.step import model_state
 from bagua_jax.experiments.runs._training.summary import SKIP_METRIC, summarize
 from bagua_jax.experiments.runs.trackers import Log, _may_stop, track
@@ -57,6 +58,7 @@ class Member:
         run: the run.
         data: data of the task.
         folder: folder of the run.
+        grid: the runs of a sweep with which it shares its program.
 
     Attributes:
         end: ``None`` during training; afterwards the run's summary with its
@@ -67,7 +69,10 @@ class Member:
         seconds: the time of steps, evaluation and saving in this process.
     """
 
-    def __init__(self, run: Run, data: Data, folder: RunFolder):
+    def __init__(
+        self, run: Run, data: Data, folder: RunFolder, grid: Grid | None = None
+    ):
+        self.grid = grid or Grid()
         self.run, self.folder, self.data = run, folder, data
         self.population: Population | None = None
         self.saved_step = 0
@@ -364,6 +369,7 @@ class Member:
             self.source(self._task).feed,
             self.population,
             self._journals,
+            self.grid,
             diverged=diverged,
         )
 

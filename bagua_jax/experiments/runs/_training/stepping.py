@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal import debugging
-from bagua_jax._internal.compiling import compile_once
 from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments._data.feed import Feed, feed
@@ -21,6 +20,7 @@ from bagua_jax.experiments.runs._training.gradients import is_stateful
 from bagua_jax.experiments.runs._training.needs import Needs, needs_of
 from bagua_jax.experiments.runs._training.program import Program
 from bagua_jax.experiments.runs._training.reports import loss_in, names
+from bagua_jax.experiments.runs._training.sharing import BoundStep, Grid
 from bagua_jax.experiments.runs._training.step import Inputs, TrainState, Turn
 from bagua_jax.experiments.tasks import Data, Task
 
@@ -115,7 +115,7 @@ def source_of(
     )
 
 
-def choose(program: Program, sources: Sequence[Source]) -> "Single | Many":
+def choose(program: Program, sources: Sequence[Source], grid: Grid) -> "Single | Many":
     """Compile the fastest way to take the steps of a program's runs."""
     first, trains = sources[0], _trains(distinct(sources)[0])
     needs_all = first.is_shared and not first.run.is_sampled
@@ -124,8 +124,8 @@ def choose(program: Program, sources: Sequence[Source]) -> "Single | Many":
         held = trains * round(first.feed.sizes.max() / first.feed.sizes.mean())
     if program.workers.mesh is None and (needs_all or is_small(held)):
         if len({str(jax.tree.map(np.shape, train)) for train in trains}) == 1:
-            return Many(program, sources)
-    return Single(program, sources)
+            return Many(program, sources, grid)
+    return Single(program, sources, grid)
 
 
 def _trains(sources: Sequence[Source]) -> list[Any]:
@@ -145,7 +145,7 @@ def is_small(data: Any) -> bool:
 class Single:
     """Takes one step in each call, with a batch from the host."""
 
-    def __init__(self, program: Program, sources: Sequence[Source]):
+    def __init__(self, program: Program, sources: Sequence[Source], grid: Grid):
         sources = distinct(sources)[0] if sources[0].is_shared else sources
         self._program, self._sources, self._step = program, sources, program.step
         is_simulated = program.workers.mesh is None
@@ -153,8 +153,13 @@ class Single:
             self._step = _watched(program.step)
         elif is_simulated:  # compile before steps are timed
             args = _as_argument(program.step), program.state, self._batch(0)
-            compiled = compile_once(_call.lower(*args))
+            compiled = grid.compile_step(_call, args)
             self._step = lambda state, batch: compiled(args[0], state, batch)
+        elif isinstance(bound := program.step, BoundStep) and sources[0].period:
+            args = program.state, self._batch(0), bound.numbers
+            mesh: Any = program.workers.mesh
+            compiled = grid.compile_step(bound.step, args, mesh.devices.flat)
+            self._step = BoundStep(compiled, bound.numbers)
         elif isinstance(program.step, jax.stages.Wrapped) and sources[0].period:
             self._step = program.step.lower(program.state, self._batch(0)).compile()
 
@@ -190,7 +195,7 @@ class Many:
     do not depend on where calls end.
     """
 
-    def __init__(self, program: Program, sources: Sequence[Source]):
+    def __init__(self, program: Program, sources: Sequence[Source], grid: Grid):
         self._sources, which = distinct(sources)
         first, run = sources[0], sources[0].run
         trains = _trains(self._sources) if first.feed.draw else [None]
@@ -238,8 +243,8 @@ class Many:
             self._steps = _watched(steps)
             return
         args = self._step, program.state, self._data, self._turns, np.int32(1)
-        lowered = jax.jit(steps, donate_argnums=1).lower(*args)
-        self._steps = compile_once(lowered, **_options(program))
+        jitted = jax.jit(steps, donate_argnums=1)
+        self._steps = grid.compile_step(jitted, args, **_options(program))
 
     def _turn(self, step: int) -> Turn:
         """Stack the turns of all distinct sources."""
@@ -295,9 +300,9 @@ def distinct(sources: Sequence[Source]) -> tuple[list[Source], list[int]]:
     return [*by_seed.values()], [[*by_seed].index(own.run.seed) for own in sources]
 
 
-def _as_argument(step: Any) -> jax.tree_util.Partial:
+def _as_argument(step: Any) -> jax.tree_util.Partial | BoundStep:
     """Wrap a step as a tree, so that the numbers that it holds stay inputs."""
-    is_tree = isinstance(step, jax.tree_util.Partial)
+    is_tree = isinstance(step, jax.tree_util.Partial | BoundStep)
     return step if is_tree else jax.tree_util.Partial(step)
 
 

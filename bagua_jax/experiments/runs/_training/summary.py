@@ -1,5 +1,6 @@
 """The final numbers of a run."""
 
+import functools
 from collections.abc import Mapping
 from typing import Any
 
@@ -21,6 +22,7 @@ from bagua_jax.experiments.runs._training.links import link_facts, work_facts
 from bagua_jax.experiments.runs._training.needs import model_shapes
 from bagua_jax.experiments.runs._training.program import Program
 from bagua_jax.experiments.runs._training.reports import OF_METHOD
+from bagua_jax.experiments.runs._training.sharing import Grid
 from bagua_jax.experiments.tasks import Task
 
 SKIP_METRIC = "train/skipped_by"
@@ -36,6 +38,7 @@ def summarize(
     data: Feed,
     population: Population | None,
     journals: Mapping[str, Journal],
+    grid: Grid,
     *,
     diverged: bool,
 ) -> tuple[dict[str, Any], dict[str, Mark]]:
@@ -57,14 +60,15 @@ def summarize(
     text = program.text
     is_uncounted = run.where == "simulate" or population  # it began without waiting
     if is_uncounted and program.own is None:
-        text = host_text(before.whole(run), task, params)
+        text = grid.once("text", lambda: host_text(before.whole(run), task, params))
     sent = wire_facts(text, run.algorithm.arguments, params)
     if sent:  # a resumed run has only the rest of the warm-up
         sent["warmup_steps"] = max(0, sent["warmup_steps"] - before.steps)
     cohort, steps = _server.of_cohort(before.whole(run)), lines[-1]["step"]
     links = link_facts(cohort, task, params)
     if population:
-        links = costs.links(population.roles, task, links)
+        count = functools.partial(costs.links, population.roles, task, links)
+        links = grid.once(("links", repr(links)), count)
         sent = sent and costs.of_population(run, sent)
     counts = range(before.steps, before.steps + steps)
     batches, wholes, rounds = work_facts(cohort, task, params, counts)

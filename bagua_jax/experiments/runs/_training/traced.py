@@ -33,9 +33,9 @@ from bagua_jax.experiments.runs import _federated
 from bagua_jax.experiments.runs._files.traces import Trace
 from bagua_jax.experiments.runs._processes import machine
 from bagua_jax.experiments.runs._training import (
-    batched,
     float64,
     gradients,
+    scalars,
     sources,
     stepping,
 )
@@ -50,7 +50,7 @@ _programs: dict[tuple, Trace] = _caches.new()
 _tasks: dict[tuple, Digest] = _caches.new()
 _needs_numbers: dict[tuple, bool] = _caches.new()
 
-_Place = tuple[str, str]  # as in batched.with_inputs
+_Place = tuple[str, str]  # as in scalars.with_inputs
 
 
 def of(run: Run, task: Task, data: Data) -> Trace:
@@ -194,7 +194,7 @@ def _of_method(
     declared += _federated.treatment(roles) if roles else []
 
     def build(numbers: Any) -> tuple[Callable[..., Any], Callable[..., Any]]:
-        general = batched.with_inputs(run, dict(zip(places, numbers, strict=True)))
+        general = scalars.with_inputs(run, dict(zip(places, numbers, strict=True)))
         init, step = functions(general, task, _workers(run).axis_name)
         if roles and run._is_by_rounds:
             step = _federated.one_round(roles, general, task)

@@ -38,6 +38,7 @@ from bagua_jax.experiments.runs._training.evaluation import (
 )
 from bagua_jax.experiments.runs._training.loop import train
 from bagua_jax.experiments.runs._training.member import Member
+from bagua_jax.experiments.runs._training.sharing import CannotShare, Grid
 from bagua_jax.experiments.tasks import Data, Task, data_of
 
 
@@ -59,6 +60,7 @@ def execute(
     *,
     overwrite: bool = False,
     reuse: bool = False,
+    grid: Grid | None = None,
 ) -> dict[str, Any]:
     """Train a run in its folder, or read the result if it has finished before.
 
@@ -71,6 +73,7 @@ def execute(
             job of SLURM does not repeat that after it was requeued.
         reuse: keep the earlier run although the user's code or data have changed.
             Otherwise such a run is overwritten.
+        grid: the runs of a sweep with which it takes turns in one program.
 
     Returns:
         The summary.
@@ -78,6 +81,7 @@ def execute(
     Raises:
         RunError: if the run fails in every process.
         Stopped: if one of several processes fails.
+        CannotShare: before any step, if the program of ``grid`` does not compile.
     """
     folder = RunFolder(run, console, afresh=overwrite)
     several = processes.count() > 1
@@ -98,7 +102,7 @@ def execute(
                 ancestry.began_with_two_counters(folder.run)
                 trackers._catch_up(folder.run)
                 return finished
-            member = Member(folder.run, data, folder)
+            member = Member(folder.run, data, folder, grid)
             sameness.record(folder.run, task, data, goes_on=goes_on)
             train([member], task, console)
             if isinstance(member.end, RunError):
@@ -113,6 +117,8 @@ def execute(
                 folder.finish(summary, marks)
                 slurm.note_progress()
             return summary
+    except CannotShare:
+        raise
     except (ConfigError, RunError) as error:
         folder.failed(str(error))
         raise
@@ -167,7 +173,7 @@ def _open(
 
 
 def execute_together(
-    runs: Sequence[Run], task: Task, console: Console
+    runs: Sequence[Run], task: Task, console: Console, grid: Grid | None = None
 ) -> list[dict[str, Any] | RunError]:
     """Train several simulated runs as one program, each in its own folder.
 
@@ -178,6 +184,7 @@ def execute_together(
         runs: unfinished runs with the same :func:`.batched.kind`.
         task: the task to train.
         console: shows progress.
+        grid: the grid of which they are a part; by default they are all of it.
 
     Returns:
         For each run its summary, or the error that ended it. A failed run does not
@@ -188,12 +195,13 @@ def execute_together(
             separately.
     """
     with float64.if_asked(runs[0]), contextlib.ExitStack() as stack:
+        grid = grid or Grid(runs)
         members, load = [], functools.cache(functools.partial(data_of, task))
         for run in runs:
             folder = RunFolder(run, progress.silent())
             data = load(run.seed, run.workers)
             _open(folder, task, data, stack, overwrite=False, reuse=True)
-            members.append(Member(folder.run, data, folder))
+            members.append(Member(folder.run, data, folder, grid))
             sameness.record(folder.run, task, data)
         train(members, task, console)
         found: list[dict[str, Any] | RunError] = []

@@ -1,0 +1,193 @@
+"""The numbers of a run that can be inputs of its program.
+
+These are seeds, and the float arguments of the algorithm, of optimizers and of
+schedules.
+"""
+
+import copy
+import json
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from bagua_jax._internal import jaxprs
+from bagua_jax._internal.extra_args import extra_args
+from bagua_jax.experiments.config import (
+    OptimizerConfig,
+    Run,
+    _arguments,
+    _building,
+    _server,
+    check_value,
+    names,
+    optimizers,
+)
+from bagua_jax.experiments.config._methods import optimizer_to_dict
+from bagua_jax.experiments.runs._training import float64
+from bagua_jax.experiments.runs._training.needs import AXIS, model_shapes
+from bagua_jax.experiments.tasks import Task
+
+Place = tuple[str, ...]
+"""The path of a number, such as ``("optimizer", "learning_rate", "peak")``."""
+
+SEED: Place = "run", "seed"
+SEEDS = SEED, ("algorithm", "seed")
+
+
+def of(run: Run) -> dict[Place, int | float]:
+    """Return the numbers of a run, with its formulas computed."""
+    numbers: dict[Place, int | float] = {}
+    for place, value in _fields(run):
+        if isinstance(value, float):
+            numbers[place] = float(value)
+        elif place in SEEDS and type(value) is int:
+            numbers[place] = value
+    return numbers
+
+
+def differing(runs: Sequence[Run]) -> list[Place]:
+    """List the numbers that differ between runs of one :func:`kind`."""
+    listed = [*map(of, runs)]
+    return [x for x in listed[0] if len({numbers[x] for numbers in listed}) > 1]
+
+
+def kind(run: Run) -> str:
+    """Return a key; runs with equal keys differ only in their numbers."""
+    fields = dict(_fields(run)) | dict.fromkeys(of(run), "a number")
+    facts = run.identity | {"seed": None, "optimizer": None}
+    facts["algorithm"] = run.label, run.algorithm.name, run.algorithm.may_diverge
+    facts |= {".".join(place): value for place, value in fields.items()}
+    return json.dumps([run._version, facts], sort_keys=True, default=repr)
+
+
+def name(place: Place) -> str:
+    """Name a number as a config does.
+
+    >>> name(("algorithm", "probability")), name(("optimizer", "learning_rate"))
+    ('probability', 'optimizer.learning_rate')
+    """
+    return ".".join(place if place[0] == "optimizer" else place[1:])
+
+
+def _fields(run: Run) -> Iterator[tuple[Place, Any]]:
+    run, _ = _building.evaluate(run)
+    kinds = _building._argument_kinds(run)
+    yield SEED, run.seed
+    yield from _opened(("optimizer",), run.optimizer, "optimizer")
+    for key, value in run.algorithm.arguments.items():
+        yield from _opened(("algorithm", key), value, kinds.get(key))
+
+
+def _opened(place: Place, value: Any, kind: str | None) -> Iterator[tuple[Place, Any]]:
+    """Yield the arguments of an optimizer or a schedule, or else the value itself."""
+    if kind == "optimizer":
+        for key, x in optimizer_to_dict(_optimizer(value)).items():
+            yield from _opened((*place, key), x, key * (key == "learning_rate"))
+    elif kind == "learning_rate" and isinstance(value, str | dict):
+        yield from (((*place, key), x) for key, x in _schedule(value).items())
+    else:
+        yield place, value
+
+
+def _optimizer(value: Any) -> OptimizerConfig:
+    return check_value(value, OptimizerConfig, "optimizer")
+
+
+def _schedule(value: Any) -> dict[str, Any]:
+    function, _, given, _ = optimizers._read_schedule(value, "learning_rate")
+    return {"name": function} | given
+
+
+def with_inputs(run: Run, numbers: Mapping[Place, Any]) -> Run:
+    """Replace numeric arguments of a run with traced values.
+
+    This skips the range checks, which are impossible for traced values. The concrete
+    values were checked when the runs were created.
+    """
+    run = copy.copy(run)
+    arguments = _arguments.of(run.algorithm.arguments).copy()
+    vars(run).update(algorithm=copy.copy(run.algorithm))
+    vars(run.algorithm).update(arguments=arguments)
+    for place, number in numbers.items():
+        fields = arguments if place[0] == "algorithm" else vars(run)
+        _put(fields, place if place[0] == "optimizer" else place[1:], number)
+    return run
+
+
+def _put(fields: dict[str, Any], path: Place, number: Any) -> None:
+    """Set a field, or replace its schedule or optimizer by a copy with the number."""
+    key, rest = path[0], path[1:]
+    if not rest:
+        fields[key] = number
+    elif key == "learning_rate":
+        fields[key] = _schedule(fields[key]) | {rest[0]: number}
+    else:
+        fields[key] = copy.copy(_optimizer(fields[key]))
+        named = vars(fields[key])
+        named["arguments"] = dict(named["arguments"])
+        _put(named if rest[0] in named else named["arguments"], rest, number)
+
+
+def needed_to_compile(runs: Sequence[Run], task: Task) -> list[Place]:
+    """List the differing numbers of runs of one kind that cannot be inputs."""
+    run, places = runs[0], differing(runs)
+    if {*places} <= {*SEEDS} and not names.is_own(run.algorithm.name):
+        return []
+    with float64.if_asked(run), warnings.catch_warnings(action="ignore"):
+        if _can_be_inputs(run, task, places) or not _can_be_inputs(run, task, []):
+            return []  # a fault without any input shows in the training
+        return [x for x in places if not _can_be_inputs(run, task, [x])]
+
+
+@jax.disable_jit(False)
+def _can_be_inputs(run: Run, task: Task, places: Sequence[Place]) -> bool:
+    """Trace the transform; return whether neither Python nor the bytes need values."""
+    known = of(run)
+    run = _building.evaluate(_building.endless(run) if run.resume_from else run)[0]
+    has_server = _server.has_server(run)
+
+    def step(numbers: list[jax.Array], params: Any) -> Any:
+        general = with_inputs(run, dict(zip(places, numbers, strict=True)))
+        if has_server:
+            _building.period(general)
+        turns = _building.MAX_TRACED_STEPS
+        tx = _building.transform(general, AXIS, turns, task.stacks())
+        return tx.update(params, tx.init(params), params, **extra_args(lambda x: x))
+
+    trace = jax.make_jaxpr(step, axis_env=[(AXIS, min(run.peers, run.taking))])
+    try:
+        traced = trace([known[x] for x in places], model_shapes(run, task))
+    except Exception:  # libraries raise errors of any type for a traced argument
+        return False
+    # A learning rate is compared with 0 before a division, which changes no bytes.
+    is_free = [
+        x in SEEDS or x[0] == "optimizer" or "learning_rate" in x for x in places
+    ]
+    return not _decide_alone(traced, [not x for x in is_free])
+
+
+def _decide_alone(traced: Any, are_watched: Sequence[bool]) -> bool:
+    """Return whether some of the first inputs give a bool or an int without the others.
+
+    As constants they could remove an exchange, as in ``lax.cond(mixing > 0, ...)``.
+    """
+    constant, watched, other = range(3)
+    decides = False
+
+    def join(marks: Sequence[int]) -> int:
+        return max(marks, default=constant)
+
+    def rule(eqn: Any, marks: list[int]) -> list[int]:
+        nonlocal decides
+        if join(marks) == watched:
+            dtypes = (x.aval.dtype for x in eqn.outvars)
+            decides |= not all(jnp.issubdtype(x, jnp.inexact) for x in dtypes)
+        return [join(marks)] * len(eqn.outvars)
+
+    marks = [watched if x else constant for x in are_watched]
+    marks += [other] * (len(traced.in_avals) - len(marks))
+    jaxprs.propagate(traced, marks, join, rule)
+    return decides

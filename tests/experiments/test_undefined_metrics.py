@@ -69,3 +69,30 @@ def test_a_broken_model_or_loss_and_an_overflow_are_divergence(params, metrics):
     )
     with pytest.raises(Diverged):
         evaluation.require_finite(measured)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("loss", "others"), [(0.9, {}), (44, {"loss": 40.0})])
+def test_a_rising_loss_alone_does_not_make_0_over_0_an_overflow(loss, others):
+    metrics = {"precision": np.nan} | others
+    measured = evaluation.measure(
+        lambda *_: metrics, 1.0, None, None, stacked=False, is_rising=True, loss=loss
+    )
+    assert evaluation.require_finite(measured)["eval/precision"] is None
+
+
+def test_a_run_that_blew_up_has_diverged_under_any_name_of_its_metric(lab):
+    task = rare()._replace(
+        loss=lambda params, batch: (params[0] - batch.mean()) ** 2,
+        evaluate=lambda params, test: {"val_loss": jnp.log(2 - abs(params[0]))},
+    )
+    grid = {"optimizer.learning_rate": [0.1, 2.0]}
+    runs = experiments.run(
+        CONFIG,
+        task=task,
+        algorithms="gradient_allreduce",
+        eval_every=4,
+        sweep=grid,
+        output=lab.root,
+    )
+    assert [run.summary["diverged"] for run in runs] == [False, True]

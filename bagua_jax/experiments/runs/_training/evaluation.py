@@ -20,6 +20,8 @@ from bagua_jax.experiments.runs._training.program import Program, TrainState
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks._chunks import limited
 
+_SMALL_LOSS = 2  # a smaller training loss can double by the noise of its batch
+
 
 @functools.lru_cache(maxsize=4)
 def compile_judge(task: Task) -> Callable[..., dict]:
@@ -83,6 +85,7 @@ def measure(
     stacked: bool,
     each_worker: bool = True,
     is_rising: bool = False,
+    loss: float = math.inf,
 ) -> dict[str, Any]:
     """Evaluate a model on the test data.
 
@@ -96,6 +99,8 @@ def measure(
         each_worker: whether to evaluate the workers' own models, too.
         is_rising: whether the training loss is far above its first. An infinite
             metric then is an overflow, and otherwise undefined.
+        loss: the training loss. If it is rising and not small, a NaN is an overflow
+            too, unless the task has a metric ``loss`` that would show one.
 
     Returns:
         ``eval/<name>`` for each metric of the task. If workers have their own
@@ -127,10 +132,12 @@ def measure(
     )
     each = [judged(mean, state_mean)]
     metrics: dict[str, float | None] = dict(each[0])
+    has_blown_up = is_rising and loss > _SMALL_LOSS and "eval/loss" not in metrics
     undefined = [
         name
         for name, value in each[0].items()
         if name != "eval/loss"
+        and not has_blown_up
         and (math.isnan(value) or (math.isinf(value) and not is_rising))
     ]
     leaves = jax.tree.leaves((mean, state_mean))

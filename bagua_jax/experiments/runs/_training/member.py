@@ -207,13 +207,23 @@ class Member:
         judge: Callable[..., dict],
         params: Any,
         state: Any,
-        is_rising: bool = False,
+        loss: float = 0.0,
     ) -> dict[str, float | None]:
-        """Test what :meth:`model` returns; raise ``Diverged`` if that is not finite."""
+        """Test what :meth:`model` returns; raise ``Diverged`` if that is not finite.
+
+        ``loss`` is the latest training loss.
+        """
+        is_rising = loss > _RISING_RATIO * abs(self._first_loss or 0)
         options = {"stacked": program.stacked, "each_worker": self.run.eval_workers}
         with self._timed("evaluation"):
             found = evaluation.measure(
-                judge, params, self.data.test, state, is_rising=is_rising, **options
+                judge,
+                params,
+                self.data.test,
+                state,
+                is_rising=is_rising,
+                loss=loss,
+                **options,
             )
         evaluation.require_finite(found)
         for name, value in found.items():
@@ -276,8 +286,7 @@ class Member:
                     self._first_loss = records[-1].get("train/loss")
             if model is not None:
                 beat("evaluating", self.run.label, step)
-                is_rising = means[-1] > _RISING_RATIO * abs(self._first_loss or 0)
-                records[-1] |= self.evaluate(program, judge, model, state, is_rising)
+                records[-1] |= self.evaluate(program, judge, model, state, means[-1])
         except Diverged as error:
             end = error
         self.write(records, {"step": step, **stretch})

@@ -44,8 +44,8 @@ def mixing(share: float = 0.5, *, axis_name):
         return jnp.where(share > 0, share * jax.lax.pmean(u, axis_name), u), state
     return optax.GradientTransformation(optax.init_empty_state, update)
 
-def computing(learning_rate):
-    return optax.sgd(learning_rate, float(jnp.sqrt(0.25)))
+def of_floats(learning_rate):
+    return optax.sgd(float(learning_rate))
 """
 
 
@@ -208,8 +208,9 @@ def test_a_number_that_is_needed_at_compile_time_is_named(lab, sweep):
     assert sorted(sent) == [48, 48, 96, 96]
 
 
-def test_a_factory_that_cannot_be_traced_gets_a_program_for_each_run(sweep, own_code):
-    fields = STEPS | {"optimizer": {"name": "of_grids:computing"}}
+def test_each_run_gets_a_program_if_the_shared_one_fails(sweep, own_code, monkeypatch):
+    monkeypatch.setattr(scalars, "needed_to_compile", lambda *_: [])
+    fields = STEPS | {"optimizer": {"name": "of_grids:of_floats"}}
     status, out = sweep(fields, f"{RATE}=0.01,0.03")
     assert status == 0 and "Error" not in out
     assert "2 runs in 2 programs: their code needs a number at compile time" in out

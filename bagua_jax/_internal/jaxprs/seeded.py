@@ -15,6 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import ShapedArray
 
+from bagua_jax._internal import debugging
+from bagua_jax._internal.compiling import compile_once
 from bagua_jax._internal.jaxprs import forms, rewriting, running
 
 _MIN_DRAWS = 3  # fewer compile faster in one program
@@ -41,7 +43,8 @@ def call(fn: Callable[[jax.Array], Any], key: jax.Array) -> Any:
         return _inlined(body, key, equation)
 
     bits = {place: _bits(*draw) for place, draw in draws.items()}
-    return jax.tree.structure(shapes).unflatten(finish(key, bits))
+    program = finish if debugging.is_on() else compile_once(finish.lower(key, bits))
+    return jax.tree.structure(shapes).unflatten(program(key, bits))
 
 
 def _inlined(body: forms.Body, key: Any, equation: Callable[..., Any]) -> list[Any]:

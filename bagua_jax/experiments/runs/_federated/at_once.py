@@ -16,7 +16,6 @@ from jax import lax
 from bagua_jax._internal.jaxprs import sizes
 from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax.experiments._data.feed import Feed, Padded
-from bagua_jax.experiments.runs._federated.dealing import Device
 from bagua_jax.experiments.runs._federated.parts import (
     Part,
     Tree,
@@ -36,7 +35,7 @@ _MAX_MODEL_BYTES = 2**19
 """For a larger model, the copies in a compiled loop cost what the calls did."""
 _MAX_COHORT_BYTES = 2**28
 """Limit on the cohort's train states, which the device gets all at once."""
-_MAX_OPERATIONS = 5e9
+_MAX_OPERATIONS = 1e10
 """Limit on a round, about a second of one core: a signal cannot cut a call short."""
 _OPERATIONS_OF_LOOP = 1e5
 """What an iteration costs besides its arithmetic."""
@@ -64,15 +63,15 @@ class _Client(NamedTuple):
 
 
 class AtOnce:
-    """The program of a run's rounds on one device."""
+    """The program of a run's rounds on the device of its first state."""
 
     def __init__(
-        self, functions: Jitted, population: Population, grid: Grid, device: Device
+        self, functions: Jitted, population: Population, grid: Grid, server: Tree
     ):
         self._functions = functions
         self._population = population
         self._source = source = population.source
-        self._device = device
+        self._sharding = jax.tree.leaves(server)[0].sharding
         self._grid = grid
         self._numbers = grid.numbers(source.run)
         feed = source.feed
@@ -82,7 +81,9 @@ class AtOnce:
         if feed.draw is None and not functions.round.needs_samples:
             self._lengths = tuple(sorted({*map(feed.full_length, feed.sizes.tolist())}))
         take = functools.partial(_round, functions, population.roles, self._lengths)
-        self._round = grid.once(("at once", self._lengths), lambda: jax.jit(take))
+        # With a stated sharding, arrays of the host and of the device share a program.
+        jitted = jax.jit(take, in_shardings=self._sharding)
+        self._round = grid.once(("at once", self._lengths), lambda: jitted)
 
     def pays(self, server: Tree) -> bool:
         """Return whether the data fit on the device, and a round is surely short."""
@@ -121,7 +122,6 @@ class AtOnce:
     ) -> tuple[Outcome, list[np.ndarray]]:
         """Take the round after ``step``; return each client's reports, [steps, ...]."""
         clients, indices = self._plan(step)
-        server = jax.device_put(server, self._device)
         outcome, table = self._round(
             self._numbers, server, self._data, number, clients, indices
         )
@@ -131,7 +131,7 @@ class AtOnce:
 
     @functools.cached_property
     def _data(self) -> Tree:
-        return jax.device_put(self._source.feed.train, self._device)
+        return jax.device_put(self._source.feed.train, self._sharding)
 
     @functools.cached_property
     def _order(self) -> Feed:

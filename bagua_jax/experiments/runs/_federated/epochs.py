@@ -66,7 +66,7 @@ class Epochs:
         self._at_once: AtOnce | None = None
         if debugging.is_on():  # the round that compiles is no part of the run
             return
-        at_once = AtOnce(jitted, population, grid, used[0])
+        at_once = AtOnce(jitted, population, grid, state.cohort)
         if len(used) == processes.count() == 1 and at_once.pays(state.cohort):
             self._at_once = at_once
             population.begin(state)

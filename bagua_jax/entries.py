@@ -84,10 +84,14 @@ class Sampling(NamedTuple):
     unless: tuple[str, ...] = ()
 
 
-def _by_staleness(options: Mapping[str, Any]) -> Late | None:
+def _by_staleness(
+    options: Mapping[str, Any], round_steps: str | Callable[..., float] = "local_steps"
+) -> Late | None:
     if not options.get("staleness"):
         return None
-    return Late(options.get("local_steps", 1), options["staleness"])
+    if callable(round_steps):
+        return Late(round_steps(options), options["staleness"])
+    return Late(options.get(round_steps, 1), options["staleness"])
 
 
 _Options = Mapping[str, Any]
@@ -241,7 +245,7 @@ def algorithm(
         family: how workers communicate.
         late: takes all arguments of the function, and returns how long an exchange may
             take; zero steps if the same step needs its result. The default reads
-            ``staleness`` and ``local_steps``.
+            ``staleness`` and ``round_steps``.
         by_leaf: whether the update depends on leaf boundaries; see :class:`Entry`.
         sampling: allows ``participation`` in a config; see :class:`Sampling`.
         takes_updates: whether an algorithm on gradients may also follow the optimizer.
@@ -286,7 +290,7 @@ def algorithm(
         arguments.require_choice("algorithm", "takes", name, get_args(_Supplied))
 
     def late_or_none(options: Mapping[str, Any]) -> Late | None:
-        found = late(options) if late else _by_staleness(options)
+        found = late(options) if late else _by_staleness(options, round_steps)
         return found if found and found.steps else None
 
     def register(factory: Factory) -> Factory:

@@ -330,8 +330,10 @@ INTERNALS = {
         "training._local.worker",
         "training._per_worker.mistakes",
         "training._per_worker.sample_weights",
+        "wire._counters",
         "wire._flow",
         "wire._links",
+        "wire._timetable",
         "wire._work",
     },
     # The parameters of the primitives that hold a jaxpr.
@@ -349,6 +351,7 @@ INTERNALS = {
         "training._exchange",
     },
     r"'.*(HloModule|op_name).*": {
+        "wire._timetable",
         "wire.hlo",
         "planning.schedule",
         "experiments.runs._training.counting",

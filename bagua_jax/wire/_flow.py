@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from bagua_jax._internal import jaxprs, link_notes
@@ -36,19 +37,20 @@ def noted_step(tx: Any, params: Any, axis_name: AxisName) -> None:
 
         return stand_in
 
-    def carried(path, x):
-        if not isinstance(x, jax.Array):
+    def carried(age, path, x):
+        if not isinstance(x, jax.Array | np.ndarray | np.generic | int | float):
             return x
         place = zlib.crc32(jax.tree_util.keystr(path).encode())
-        return link_notes.on_value(x, carry=place, of=path[0].key)
+        return link_notes.on_value(jnp.asarray(x), carry=place, of=path[0].key, age=age)
 
-    old = jax.tree.map_with_path(carried, {"model": params, "state": tx.init(params)})
+    old = {"model": params, "state": tx.init(params)}
+    old = jax.tree.map_with_path(functools.partial(carried, "old"), old)
     x, extra = old["model"], extra_args(gradient("batch"), gradient("full"))
     # Ordered buckets would seem to need each other.
     with fusion.unordered_buckets(), starts_from_init(True):
         updates, state = tx.update(gradient("batch")(x), old["state"], x, **extra)
     new = {"model": optax.apply_updates(x, updates), "state": state}
-    jax.tree.map_with_path(carried, new)
+    jax.tree.map_with_path(functools.partial(carried, "new"), new)
 
 
 def notes_of(eqn: Any) -> dict[str, str]:

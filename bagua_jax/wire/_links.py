@@ -21,9 +21,11 @@ In a hierarchy only the collectives between nodes count.
 
 import collections
 import contextlib
+import dataclasses
+import functools
 import math
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -35,7 +37,7 @@ from bagua_jax._internal import jaxprs, link_notes
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax.wire import _flow
-from bagua_jax.wire.weights import in_warmup, scoped_shares, scoped_trips
+from bagua_jax.wire.weights import in_warmup, scoped_shares
 
 _KINDS = {
     **dict.fromkeys(("psum", "psum_invariant", "pmax", "pmin"), "reduce"),
@@ -67,6 +69,46 @@ class UnknownError(Exception):
     """A step cannot be counted; the message says why."""
 
 
+@dataclasses.dataclass(frozen=True)
+class Taken:
+    """The branches that a step takes; by default their stated shares.
+
+    Attributes:
+        warmup: whether the stated shares are those of a warm-up.
+        decided: shares that replace the stated ones, by the id of their equation.
+    """
+
+    warmup: bool = False
+    decided: Mapping[int, list[float]] = dataclasses.field(default_factory=dict)
+
+    def shares(self, eqn: Any) -> list[float]:
+        """Return the shares of an equation's branches, as :func:`stated_shares`."""
+        return self.decided.get(id(eqn)) or stated_shares(eqn, self.warmup)
+
+    def only(self, eqn: Any) -> int | None:
+        """Return the branch that an equation is known to take, if there is one."""
+        shares = self.decided.get(id(eqn), [])
+        return shares.index(1) if 1 in shares else None
+
+
+def path_of(eqn: Any) -> str:
+    """Return the end of the path that an equation has in a compiled program."""
+    return f"{eqn.source_info.name_stack}/it"
+
+
+def stated_shares(eqn: Any, warmup: bool = False) -> list[float]:
+    """Return the shares of a ``switch``, or those without and with an ``update_if``.
+
+    Any other equation has none.
+    """
+    if not isinstance(form := forms.nested(eqn), forms.Cond | forms.While):
+        return []
+    shares = scoped_shares(in_warmup(path_of(eqn)) if warmup else path_of(eqn)) or []
+    if shares and isinstance(form, forms.While):
+        return [shares[0], math.fsum(shares[1:])]
+    return shares
+
+
 class _Message(NamedTuple):
     up: float
     down: float
@@ -77,7 +119,7 @@ class _Message(NamedTuple):
 
 
 def count_links(
-    jaxpr: Any, axis: str, n: int, model_bytes: int, *, warmup: bool = False
+    jaxpr: Any, axis: str, n: int, model_bytes: int, taken: Taken | None = None
 ) -> Links:
     """Count the uplink and the downlink of a traced step.
 
@@ -87,11 +129,11 @@ def count_links(
         n: its size.
         model_bytes: size of the dense model. If gathered messages of an unknown purpose
             are more than this, a server would send something else.
-        warmup: whether to count a step of the warm-up.
+        taken: the branches that the step takes; by default their stated shares.
     """
     flow = _flow.follow(jaxpr, axis)
     try:
-        messages = _messages(jaxpr, axis, n, warmup)
+        messages = _messages(jaxpr, axis, n, taken or Taken())
     except UnknownError as error:
         return Links(None, None, str(error))
     up, down = _totals(messages)
@@ -120,14 +162,14 @@ def count_links(
     return Links(up, down)
 
 
-def parts_of_links(jaxpr: Any, axis: str, n: int) -> tuple[Parts, Parts]:
+def parts_of_links(jaxpr: Any, axis: str, n: int, taken: Taken) -> tuple[Parts, Parts]:
     """Return the bytes of :func:`count_links` by the lines that send them.
 
     Raises:
         UnknownError: if the uplink is unknown.
     """
     lines = collections.defaultdict(list)
-    for message in _messages(jaxpr, axis, n, warmup=False):
+    for message in _messages(jaxpr, axis, n, taken):
         lines[message.line or "messages"].append(message)
     totals = {line: _totals(messages) for line, messages in lines.items()}
     return (
@@ -136,10 +178,10 @@ def parts_of_links(jaxpr: Any, axis: str, n: int) -> tuple[Parts, Parts]:
     )
 
 
-def _messages(jaxpr: Any, axis: str, n: int, warmup: bool) -> list[_Message]:
+def _messages(jaxpr: Any, axis: str, n: int, taken: Taken) -> list[_Message]:
     flow = _flow.follow(jaxpr, axis)
     replaced = set().union(*flow.served.values()) - flow.needed
-    count = _Count(axis, n, warmup, _owners_gathers(jaxpr, axis), replaced, flow.idle)
+    count = _Count(axis, n, taken, _owners_gathers(jaxpr, axis), replaced, flow.idle)
     return [m for m in count.body(forms.Body.of(jaxpr), "") if m.weight]
 
 
@@ -169,7 +211,7 @@ def _is_sometimes_served(jaxpr: Any, axis: str, messages: list[_Message]) -> boo
 class _Count(NamedTuple):
     axis: str
     n: int
-    warmup: bool
+    taken: Taken
     of_owners: set[int]
     replaced: set[int]  # collectives whose results stay on the server
     idle: set[int]  # messages that are only recorded
@@ -189,9 +231,13 @@ class _Count(NamedTuple):
                 size = vectors * int(notes["server"]) / int(notes["devices"])
                 yield _Message(0, size, place=id(eqn), line=_line_of(eqn))
             elif isinstance(form, forms.Known):
-                parts = [list(self.body(inner, path)) for inner in form.bodies]
+                only = self.taken.only(eqn)
+                parts = [
+                    list(self.body(inner, path)) if only in (None, k) else []
+                    for k, inner in enumerate(form.bodies)
+                ]
                 if any(parts):
-                    weights = executions(eqn, [*map(_totals, parts)], self.warmup)
+                    weights = executions(eqn, [*map(_totals, parts)], self.taken)
                     for part, weight in zip(parts, weights, strict=True):
                         for m in part:
                             line = m.line or _line_of(eqn)
@@ -201,7 +247,7 @@ class _Count(NamedTuple):
 
     def message(self, eqn: Any, path: str) -> _Message:
         notes = link_notes.read(path)
-        size = _bytes(eqn.invars) * int(notes.get("times", 1))
+        size = bytes_of(eqn.invars) * int(notes.get("times", 1))
         groups = eqn.params.get("axis_index_groups")
         gathered = size * (len(groups[0]) if groups else self.n)
         match kind_of(eqn, path):
@@ -237,22 +283,21 @@ def require_silent(eqn: Any, axis: str) -> None:
         raise UnknownError(f"{eqn.primitive.name} communicates inside.")
 
 
-def executions(eqn: Any, totals: list[Any], warmup: bool) -> list[float]:
+def executions(eqn: Any, totals: list[Any], taken: Taken) -> list[float]:
     """Return how often each body of an equation runs; ``totals`` are their counts."""
-    path = f"{eqn.source_info.name_stack}/it"
-    path = in_warmup(path) if warmup else path
+    shares = taken.shares(eqn)
     match form := forms.nested(eqn):
         case forms.Scan():
             return [form.length]
         case forms.While():
-            if (trips := scoped_trips(path)) is not None:
-                return [trips + 1, trips]
+            if shares:
+                return [shares[1] + 1, shares[1]]
             raise UnknownError(
                 "the step has a loop of unknown length. Use lax.scan, or "
                 "bagua_jax.branches.update_if."
             )
         case forms.Cond():
-            if shares := scoped_shares(path):
+            if shares:
                 return shares
             if form.platforms:  # notes describe one bucket, as CPUs send it
                 fits = [p is None or "cpu" in p for p in form.platforms]
@@ -266,6 +311,7 @@ def executions(eqn: Any, totals: list[Any], warmup: bool) -> list[float]:
     return [1]
 
 
+@functools.lru_cache(2)  # each kind of step asks for it
 def _owners_gathers(jaxpr: Any, axis: str) -> set[int]:
     """Find the gathers of values that a worker computed from the parts that it owns."""
     found = set()
@@ -289,5 +335,6 @@ def _totals(messages: list[_Message]) -> tuple[float, float]:
     return up, math.fsum(m.down * m.weight for m in messages)
 
 
-def _bytes(variables: Any) -> int:
+def bytes_of(variables: Any) -> int:
+    """Return the size of a jaxpr's variables."""
     return sum(v.aval.size * v.aval.dtype.itemsize for v in variables)

@@ -8,9 +8,7 @@ from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax.wire import _flow, _links
 
 
-def count_gradients(
-    jaxpr: Any, axis: str, *, warmup: bool = False
-) -> tuple[float, float]:
+def count_gradients(jaxpr: Any, axis: str, taken: _links.Taken) -> tuple[float, float]:
     """Count the batch gradients and the full gradients of a ``_flow.noted_step``.
 
     Raises:
@@ -26,13 +24,13 @@ def count_gradients(
                 total += eqn.outvars[0].aval.size  # more than 1 under vmap
             elif isinstance(form, forms.Known):
                 parts = [count(inner, kind) for inner in form.bodies]
-                total += _expected(eqn, parts, warmup)
+                total += _expected(eqn, parts, taken)
         return total
 
     return count(forms.Body.of(jaxpr), "batch"), count(forms.Body.of(jaxpr), "full")
 
 
-def count_rounds(jaxpr: Any, axis: str, *, warmup: bool = False) -> float:
+def count_rounds(jaxpr: Any, axis: str, taken: _links.Taken) -> float:
     """Count the longest chain of exchanges of which each needs the one before.
 
     A mean is one round, however it is computed, and so is an exchange with neighbours.
@@ -50,6 +48,7 @@ def count_rounds(jaxpr: Any, axis: str, *, warmup: bool = False) -> float:
             def equation(eqn, inputs):
                 form, depth = forms.nested(eqn), max(inputs, default=0.0)
                 path = f"{outer}/{eqn.source_info.name_stack}"
+                only = taken.only(eqn)
                 if eqn.primitive.name == "optimization_barrier":
                     return inputs
                 if id(eqn) in idle:
@@ -58,9 +57,14 @@ def count_rounds(jaxpr: Any, axis: str, *, warmup: bool = False) -> float:
                     depth += _links.kind_of(eqn, path) not in ("scatter", "ring")
                 elif isinstance(form, forms.Call | forms.ShardMap):
                     return run(form.body, inputs, path)
+                elif isinstance(form, forms.While) and only == 0:
+                    return form.split(inputs)[2]
+                elif isinstance(form, forms.Known) and only is not None:
+                    branch = form.bodies[only]
+                    return run(branch, form.inputs_of(branch, inputs), path)
                 elif isinstance(form, forms.Known):
                     parts = [longest(inner, path) for inner in form.bodies]
-                    depth += _expected(eqn, parts, warmup)
+                    depth += _expected(eqn, parts, taken)
                 else:
                     _links.require_silent(eqn, axis)
                 depths.append(depth)
@@ -75,9 +79,9 @@ def count_rounds(jaxpr: Any, axis: str, *, warmup: bool = False) -> float:
     return longest(forms.Body.of(jaxpr), "")
 
 
-def _expected(eqn: Any, parts: list[float], warmup: bool) -> float:
+def _expected(eqn: Any, parts: list[float], taken: _links.Taken) -> float:
     """Weigh the counts of an equation's bodies by how often each runs."""
     if not any(parts):
         return 0.0
-    weights = _links.executions(eqn, parts, warmup)
+    weights = _links.executions(eqn, parts, taken)
     return sum(weight * part for weight, part in zip(weights, parts, strict=True))

@@ -172,3 +172,24 @@ def test_negative_labels_matter_only_for_an_accuracy(tmp_path, metric, count):
     with warnings.catch_warnings(record=True, action="always") as said:
         corrections.warn_if_outdated(run, tmp_path)
     assert len(said) == count
+
+
+PHASES = {"wire": {"bytes_per_worker": 1, "warmup_bytes_per_worker": 4}}
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments", "summary", "is_named"),
+    [
+        ("zero_one_adam", {}, PHASES, True),
+        ("zero_one_adam", {}, PHASES | {"timetable": {}}, False),  # finished later
+        (OWN, {"first": 4}, PHASES, True),
+        (OWN, {"warmup_steps": 4}, PHASES, False),
+        (OWN, {}, {"wire": None}, False),
+    ],
+)
+def test_runs_whose_costs_lack_a_phase_are_named(
+    tmp_path, monkeypatch, name, arguments, summary, is_named
+):
+    monkeypatch.setitem(FILES, "summary.json", summary)
+    said = warnings_of(tmp_path, "0.10.0", name, arguments)
+    assert ("left out its first steps" in said) == is_named

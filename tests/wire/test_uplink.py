@@ -13,7 +13,7 @@ from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.runs._training.links import link_facts
 from bagua_jax.primitives import _two_workers
-from bagua_jax.wire._links import Links, count_links
+from bagua_jax.wire._links import Links, Taken, count_links
 
 pytestmark = pytest.mark.quick
 
@@ -100,7 +100,7 @@ def test_two_processes_count_like_two_devices(monkeypatch):
 def test_periods_loops_and_warmups_weigh_the_messages():
     step = updating(alg.local_sgd(local_steps=4, warmup_steps=3, **ON))
     assert links(step, 8)[:2] == (DENSE / 4,) * 2
-    assert links(step, 8, warmup=True)[:2] == (DENSE,) * 2
+    assert links(step, 8, taken=Taken(warmup=True))[:2] == (DENSE,) * 2
 
     def twice_in_three_steps(x):
         twice = lambda x: lax.scan(lambda x, _: (mean(x), ()), x, length=2)[0]  # noqa: E731

@@ -23,15 +23,17 @@ from bagua_jax._internal.jaxprs import seeded
 from bagua_jax._storage import accepting_zeros
 from bagua_jax.averaging import Plan
 from bagua_jax.compressors import Compressor
+from bagua_jax.experiments import tasks
 from bagua_jax.experiments._catalog import survey
 from bagua_jax.experiments._costs import baseline
 from bagua_jax.experiments._data.feed import feed
 from bagua_jax.experiments._reports import direction, hosts, traffic
 from bagua_jax.experiments._reports.aligned import reached
 from bagua_jax.experiments._reports.clock import Clock
-from bagua_jax.experiments.config import ExperimentConfig, Run, catalog, sweep
+from bagua_jax.experiments.config import ExperimentConfig, Run, _caches, catalog, sweep
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.runs._training import background
+from bagua_jax.experiments.runs import _timetable
+from bagua_jax.experiments.runs._training import background, executed, links
 from bagua_jax.experiments.runs._training.program import build, gradient, wire_facts
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks import Data, Task
@@ -100,9 +102,25 @@ class Candidate(NamedTuple):
 
     def seconds(self, step: int) -> float:
         """Return the time at the end of the first exchange at or after this step."""
-        every = self.run.algorithm.arguments.get("local_steps") or 1
-        ends = self.priced.ends
-        return float(ends[min(-(-step // every) * every, len(ends) - 1)])
+        ends, exchanges = self.priced.ends, _exchanges(self.run)
+        return float(ends[exchanges[exchanges >= step].min(initial=len(ends) - 1)])
+
+
+_known_exchanges: dict[str, np.ndarray] = _caches.new()
+
+
+def _exchanges(run: Run) -> np.ndarray:
+    """Return 0, and the numbers of the steps that may end with an exchange."""
+    if run.key not in _known_exchanges:
+        task, steps = tasks.load(run.task), np.arange(1, run.steps + 1)
+        params = jax.eval_shape(task.init, jax.random.key(0))
+        with accepting_zeros():
+            found = links.timetable(run, task, params)
+        if found:
+            sends = np.array([kind.links.uplink != 0 for kind in found.kinds])
+            steps = steps[sends[found.table.order[: run.steps]]]
+        _known_exchanges[run.key] = np.r_[0, steps]
+    return _known_exchanges[run.key]
 
 
 # --- time and traffic ---
@@ -119,7 +137,7 @@ def counted(task: Task, scale: float = 1.0) -> Count:
     """
     params = jax.eval_shape(task.init, jax.random.key(0))
     size = {"parameters": scale * sum(x.size for x in jax.tree.leaves(params))}
-    known: dict[str, dict[str, Any]] = {}
+    known: dict[str, tuple[str | None, dict[str, Any]]] = {}
 
     def count(run: Run) -> dict[str, Any]:
         name, options = run.algorithm.name, run.algorithm.arguments
@@ -128,8 +146,16 @@ def counted(task: Task, scale: float = 1.0) -> Count:
             place = Workers.devices(run.shape, devices=jax.devices("cpu"))
             with accepting_zeros():  # the candidates get `owners` in the end
                 program = survey.compiled(name, options, params, place)
-            known[key] = wire_facts(program.as_text(), options, params) or {}
-        return (known[key] if scale == 1 else traffic.scaled(known[key], scale)) | size
+            text = program.as_text()
+            known[key] = text, wire_facts(text, options, params) or {}
+        text, sent = known[key]
+        if any(x["weight"] < 1 for x in sent.get("collectives", ())):
+            with accepting_zeros():
+                facts = executed.with_timetable(
+                    {"wire": sent}, text, run, task, params, range(run.steps)
+                )
+            sent = facts.pop("wire") | facts
+        return (sent if scale == 1 else traffic.scaled(sent, scale)) | size
 
     return count
 
@@ -139,7 +165,8 @@ def predicted(clock: Clock, count: Count) -> Price:
 
     def price(run: Run) -> Priced:
         sent = count(run)
-        ends = clock.seconds({"wire": sent}, run)
+        table = sent.get(_timetable.KEY, {})
+        ends = clock.seconds({"wire": sent, _timetable.KEY: table}, run)
         assert ends is not None  # it is None only for a run without counted bytes
         there = clock.network_for(sent, run)
         size, between = run.workers // there.num_nodes, None

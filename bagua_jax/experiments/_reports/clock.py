@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from bagua_jax import network, virtual, wire
+from bagua_jax import network, wire
 from bagua_jax._internal.warning import warn
 from bagua_jax.entries import Late
-from bagua_jax.experiments._reports import hosts, traffic
+from bagua_jax.experiments._reports import hosts, traffic, waiting
 from bagua_jax.experiments._reports.terminal import Table
-from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config import Run, _building, catalog
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.config.networks import network_between, network_of
 from bagua_jax.network import Network, ShiftedExponential
@@ -62,11 +62,11 @@ class Clock(NamedTuple):
     def seconds(self, summary: Mapping[str, Any], run: Run) -> np.ndarray | None:
         """Predict the elapsed time after 0, 1, 2, ... steps, [steps + 1].
 
-        Workers wait for each other at every exchange: at each step, or after the
-        ``local_steps`` of the algorithm. All runs use the same random compute times. If
-        an exchange runs in the background (:func:`delay`), or overlaps with the
-        backward pass (:func:`overlapped`), only the part that outlasts the compute is
-        added. The background also pays for its host (:mod:`.hosts`).
+        Workers wait for each other in the steps in which they communicate. All runs use
+        the same random compute times. If an exchange runs in the background
+        (:func:`delay`), or overlaps with the backward pass (:func:`overlapped`), only
+        the part that outlasts the compute is added. The background also pays for its
+        host (:mod:`.hosts`).
 
         Returns:
             ``None`` if the run's communication was not counted.
@@ -75,51 +75,39 @@ class Clock(NamedTuple):
         if not facts or "collectives" not in facts:
             return None
         net = self.network_for(facts, run)
-        chosen, host = run.algorithm, _host_of(facts, run, net)
-        rng = np.random.default_rng(run.seed)
+        kinds, order = waiting.steps_of(summary, run)
+        took = [network.communication_time(kind.sent, net).seconds for kind in kinds]
+        took = np.array(took)[order]
+        if host := _host_of(facts, run, net):
+            took = self._in_background(took, facts, run, net, host)
+        elif run.overlap:
+            chance = np.array([kind.chance for kind in kinds])[order]
+            work, parts = self.compute.asynchronous, facts.get("parts", 1)
+            took = chance * [overlapped(x, work, parts) for x in took / chance]
         # Draw step by step, so that runs of different lengths start with equal times.
-        compute = self.compute.sample(rng, (run.steps, run.taking)).T
-        warm = min(facts["warmup_steps"], run.steps)
-        ends = np.zeros(run.steps + 1)
-        local = run.algorithm.arguments.get("local_steps") or 1
-        for part, key, every in (
-            (slice(0, warm), "warmup_collectives", 1),
-            (slice(warm, run.steps), "collectives", local),
-        ):
-            sent = wire.WireCount.from_records(facts[key])
-            parts = facts.get("parts", 1) if run.overlap else 1
-            if host is None:
-                took = self._wait_seconds(sent, net, parts, every)
-            elif key == "collectives":
-                given = chosen.name, chosen.arguments
-                took = every * self._beside(sent, net, host, *given)
-            else:  # in the warm-up every step waits for its exchange
-                took = network.communication_time(sent, net).seconds
-                took = host.waiting(took, self.compute.asynchronous, 1, None)
-            if part.start < part.stop:
-                times = virtual.step_times(compute[:, part], took, every)
-                ends[part.start + 1 : part.stop + 1] = ends[part.start] + times
-        return ends
+        rng = np.random.default_rng(run.seed)
+        compute = self.compute.sample(rng, (run.steps, run.taking))
+        coins = np.random.default_rng([run.seed, 1]).random(run.steps)
+        return waiting.ends(compute, took, kinds, order, coins)
 
-    def _wait_seconds(
-        self, sent: wire.WireCount, net: Network, parts: int, every: int
-    ) -> float:
-        """Predict how many seconds workers wait for one exchange."""
-        exchange = every * network.communication_time(sent, net).seconds
-        return overlapped(exchange, self.compute.asynchronous, parts)
-
-    def _beside(
+    def _in_background(
         self,
-        sent: wire.WireCount,
+        took: np.ndarray,
+        facts: Mapping[str, Any],
+        run: Run,
         net: Network,
         host: hosts.Host,
-        algorithm: str,
-        arguments: Mapping[str, Any],
-    ) -> float:
-        """Predict how many seconds the background adds to a step."""
-        exchange = network.communication_time(sent, net).seconds
-        period, late = hosts.period(algorithm, arguments), delay(algorithm, arguments)
-        return host.waiting(exchange, self.compute.asynchronous, period, late)
+    ) -> np.ndarray:
+        """Turn the seconds of each step's messages into those that the step waits."""
+        sent = wire.WireCount.from_records(facts["collectives"])
+        mean = network.communication_time(sent, net).seconds
+        work, warmup = self.compute.asynchronous, facts["warmup_steps"]
+        given = run.algorithm.name, _building.evaluate(run)[0].algorithm.arguments
+        added = host.waiting(mean, work, hosts.period(*given), delay(*given))
+        waits = took * added / mean if mean else np.full_like(took, added)
+        # In the warm-up every step waits for its exchange.
+        waits[:warmup] = [host.waiting(x, work, 1, None) for x in took[:warmup]]
+        return waits
 
 
 def _host_of(facts: Mapping[str, Any], run: Run, net: Network) -> hosts.Host | None:

@@ -59,13 +59,16 @@ def cumulative(steps: np.ndarray, facts: Mapping[str, Any]) -> np.ndarray:
     Args:
         steps: [k] numbers of steps.
         facts: cost per step during (``warmup``) and after (``steady``) the warm-up, and
-            its length, ``warmup_steps``.
+            its length, ``warmup_steps``. If these miss the true totals, ``corners`` has
+            steps and their totals, between which the cost grows evenly.
 
     Example:
         >>> facts = {"warmup": 4.0, "steady": 1.0, "warmup_steps": 2}
         >>> cumulative(np.array([1, 2, 4]), facts).tolist()
         [4.0, 8.0, 10.0]
     """
+    if "corners" in facts:
+        return np.interp(steps, *facts["corners"])
     warm = np.minimum(steps, facts["warmup_steps"])
     return warm * facts["warmup"] + (steps - warm) * facts["steady"]
 

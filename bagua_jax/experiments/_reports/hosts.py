@@ -70,6 +70,6 @@ class Host(NamedTuple):
 
 def period(algorithm: str, arguments: Mapping[str, Any]) -> float:
     """Return the number of steps in which the host gets the whole model once."""
-    known = catalog.parameters(algorithm)
-    name = _rounds.argument(catalog.entry(algorithm)) or "local_steps"
-    return arguments.get(name, known[name].default) if name in known else 1
+    defaults = {k: x.default for k, x in catalog.parameters(algorithm).items()}
+    steps = _rounds.mean_steps(catalog.entry(algorithm), defaults | dict(arguments))
+    return float(steps or 1)

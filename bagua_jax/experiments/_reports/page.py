@@ -43,6 +43,7 @@ from bagua_jax.experiments._reports.seeds import (
     written,
 )
 from bagua_jax.experiments.config import _server
+from bagua_jax.experiments.runs import _timetable
 from bagua_jax.experiments.runs._files import origin
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs._training.links import in_words
@@ -154,6 +155,7 @@ def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, 
     keys = (k for r in evals for k in r if k not in repeats)
     metrics = dict.fromkeys(filter(_is_plotted, keys))
     at = np.array([r["step"] for r in evals], int)
+    drawn = np.unique([0, *steps, *at])
     return {
         "name": name,
         "summary": {
@@ -165,10 +167,12 @@ def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, 
         "rose": ended_above(run),
         "workers": run.settings.get("workers", 1),
         "simulated": run.settings["where"] == "simulate",
-        "sent": traffic.sent(run),
+        "sent": _only_at(drawn, traffic.sent(run)),
         "bytes": traffic.axis([run]),
-        **{cost: traffic.count(run, cost) for cost in traffic.COUNTS},
-        "networks": _seconds_by_network(run, between),
+        **{cost: _only_at(drawn, traffic.count(run, cost)) for cost in traffic.COUNTS},
+        "networks": {
+            k: _only_at(drawn, x) for k, x in _seconds_by_network(run, between).items()
+        },
         "loss": {
             "step": steps.tolist(),
             "seconds": _rounded(seconds(run.timing, steps)) if run.timing else None,
@@ -185,7 +189,14 @@ def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, 
     }
 
 
-_LARGE_KEYS = ("wire", "staleness", "link_parts")
+_LARGE_KEYS = ("wire", "staleness", "link_parts", _timetable.KEY)
+
+
+def _only_at(steps: np.ndarray, cost: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Keep a cost's totals only at the steps that the page draws, if they are fewer."""
+    if not cost or "corners" not in cost or len(cost["corners"][0]) <= len(steps):
+        return cost
+    return cost | {"corners": [steps.tolist(), cumulative(steps, cost).tolist()]}
 
 
 def _staleness_counts(run: Finished) -> Counter[int]:
@@ -240,14 +251,17 @@ def _seconds_by_network(run: Finished, between: str) -> dict[str, dict[str, floa
         wire.WireCount.from_records(facts[key])
         for key in ("collectives", "warmup_collectives")
     )
+    kinds = [*map(wire.WireCount.from_records, _timetable.records(run.summary))]
     found = {}
     for name in dict.fromkeys([*filter(None, [between]), *USUAL_NETWORKS]):
         net = Clock(name, network.ShiftedExponential(0, 0)).network_for(facts, run.run)
-        found[name] = {
+        means = {
             "steady": network.communication_time(steady, net).seconds,
             "warmup": network.communication_time(warmup, net).seconds,
             "warmup_steps": facts["warmup_steps"],
         }
+        costs = [network.communication_time(kind, net).seconds for kind in kinds]
+        found[name] = traffic.with_corners(means, run.summary, costs)
     return found
 
 

@@ -277,10 +277,14 @@ def _bytes_per_step(run: Finished) -> dict[str, float] | None:
     """Return the traffic of the figure, as ``traffic.sent`` does, if there is any."""
     if not traffic.has_server([run]):
         facts = run.summary["wire"]
-        return traffic.sent(run) if facts and facts["bytes_per_worker"] else None
+        sent = traffic.sent(run) if facts and facts["bytes_per_worker"] else None
+        return sent if sent and cumulative(run.summary["steps"], sent) else None
     bits = traffic.link_bits(run, "uplink+downlink")
-    if not bits or not bits["steady"]:
+    if not bits or not cumulative(run.summary["steps"], bits):
         return None
+    if "corners" in bits:
+        steps, totals = bits["corners"]
+        bits["corners"] = [steps, [total / 8 for total in totals]]
     return bits | {phase: bits[phase] / 8 for phase in ("steady", "warmup")}
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from bagua_jax.experiments.config import names
+from bagua_jax.experiments.runs import _timetable
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 
@@ -41,6 +42,11 @@ def per_step(run: Finished, warmup_steps: int) -> float | None:
         return None
     if are_steps(run):
         return 1.0
+    if "rounds" in (table := run.summary.get(_timetable.KEY, {})):
+        totals = _timetable.totals(table, table["rounds"])
+        rest = (len(totals) - 1 - table["warmup_steps"]) % table["period"]
+        if (end := len(totals) - 1 - rest) > warmup_steps:  # of the last whole period
+            return float(totals[end] - totals[warmup_steps]) / (end - warmup_steps)
     if (total := run.summary.get("rounds")) is not None:
         return (total - warmup_steps) / max(1, run.summary["steps"] - warmup_steps)
     # The rest is for runs whose summary has no rounds, as before version 0.7.

@@ -13,10 +13,11 @@ import numpy as np
 
 from bagua_jax import wire
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments._reports import rounds, seeds
+from bagua_jax.experiments._reports import curves, rounds, seeds
 from bagua_jax.experiments.config import Conditions, _server, names
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.config.networks import network_of
+from bagua_jax.experiments.runs import _timetable
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import PRESETS
 
@@ -32,7 +33,7 @@ def per_node(facts: Mapping[str, Any], run: Conditions) -> int:
     return facts.get("per_node", run.per_node)
 
 
-def sent(run: Finished) -> dict[str, float] | None:
+def sent(run: Finished) -> dict[str, Any] | None:
     """Return the bytes per step for :func:`curves.cumulative`; ``None`` if not counted.
 
     They are those that a node sends to other nodes if :func:`has_nodes`, and otherwise
@@ -42,21 +43,45 @@ def sent(run: Finished) -> dict[str, float] | None:
         return of_worker(run.summary)
     facts = run.summary["wire"]
     size = per_node(facts, run.run)
-    return {
+    means = {
         phase: between_nodes(facts[f"{key}collectives"], run.run, size)
         for phase, key in _PHASES.items()
     } | {"warmup_steps": facts["warmup_steps"]}
+    costs = [between_nodes(x, run.run, size) for x in _timetable.records(run.summary)]
+    return with_corners(means, run.summary, costs)
 
 
-def of_worker(summary: Mapping[str, Any]) -> dict[str, float] | None:
+def of_worker(summary: Mapping[str, Any]) -> dict[str, Any] | None:
     """Return the bytes that a worker sends over any link, as :func:`sent` does."""
-    facts = summary["wire"]
-    return facts and {
-        phase: facts[f"{key}bytes_per_worker"] for phase, key in _PHASES.items()
-    } | {"warmup_steps": facts["warmup_steps"]}
+    if not (facts := summary["wire"]):
+        return None
+    means = {phase: facts[f"{key}bytes_per_worker"] for phase, key in _PHASES.items()}
+    means["warmup_steps"] = facts["warmup_steps"]
+    return with_corners(means, summary, _by_kind(summary, "bytes"))
 
 
-def link_bits(run: Finished, link: str) -> dict[str, float] | None:
+def with_corners(
+    means: dict[str, Any], summary: Mapping[str, Any], costs: Sequence[float]
+) -> dict[str, Any]:
+    """Add the true totals for :func:`curves.cumulative`, if the means miss them.
+
+    ``costs`` are those of each kind of step in the summary's timetable, or empty.
+    """
+    if not costs:
+        return means
+    totals = _timetable.totals(summary[_timetable.KEY], costs)
+    steps, rounding = np.arange(len(totals)), 1e-10 * totals[-1]
+    if np.allclose(curves.cumulative(steps, means), totals, rtol=0, atol=rounding):
+        return means
+    corners = steps[np.r_[True, abs(np.diff(totals, 2)) > rounding, True]]
+    return means | {"corners": [corners.tolist(), totals[corners].tolist()]}
+
+
+def _by_kind(summary: Mapping[str, Any], cost: str) -> list[float]:
+    return summary.get(_timetable.KEY, {}).get(cost, [])
+
+
+def link_bits(run: Finished, link: str) -> dict[str, Any] | None:
     """Return a worker's bits on one of :data:`LINKS`, as :func:`sent` does."""
     found: dict[str, float] = {}
     for phase, key in _PHASES.items():
@@ -65,17 +90,22 @@ def link_bits(run: Finished, link: str) -> dict[str, float] | None:
         if None in sizes:
             return None
         found[phase] = 8 * sum(sizes)
-    return found | {"warmup_steps": _warmup_steps(run)}
+    found["warmup_steps"] = _warmup_steps(run)
+    by_link = (_by_kind(run.summary, f"{one}_bytes") for one in link.split("+"))
+    costs = [8 * sum(kind) for kind in zip(*by_link, strict=False)]
+    return with_corners(found, run.summary, costs)
 
 
-def count(run: Finished, cost: str) -> dict[str, float] | None:
+def count(run: Finished, cost: str) -> dict[str, Any] | None:
     """Return one of :data:`COUNTS` per step, as :func:`sent` does."""
     if cost in LINKS:
         return link_bits(run, cost)
     warmup = _warmup_steps(run)
     if (share := rounds.per_step(run, warmup)) is None:
         return None
-    return {"steady": share, "warmup": 1, "warmup_steps": warmup}
+    means = {"steady": share, "warmup": 1, "warmup_steps": warmup}
+    costs = [] if rounds.are_steps(run) else _by_kind(run.summary, "rounds")
+    return with_corners(means, run.summary, costs)
 
 
 def _warmup_steps(run: Finished) -> int:
@@ -213,6 +243,8 @@ def for_parameters(runs: Sequence[Finished], parameters: float) -> list[Finished
             for key, value in run.summary.items()
             if key.endswith("link_bytes_per_worker") and value
         }
+        if table := run.summary.get(_timetable.KEY):
+            links[_timetable.KEY] = _timetable.scaled(table, factor)
         return run._replace(summary=run.summary | links)
 
     return [*map(grown, runs)]

@@ -1,7 +1,7 @@
 """Read finished runs from their folders, to compare, plot and study them."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -9,7 +9,7 @@ from bagua_jax._internal.system import extras
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run, _keywords
 from bagua_jax.experiments.config.messages import RunError, unknown
-from bagua_jax.experiments.runs import _undefined
+from bagua_jax.experiments.runs import _timetable, _undefined
 from bagua_jax.experiments.runs._files import (
     corrections,
     format_1,
@@ -237,7 +237,7 @@ def flat(facts: dict[str, Any], above: str = "") -> dict[str, Any]:
     return found
 
 
-def frame(runs: Sequence[Finished]) -> "pandas.DataFrame":
+def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
     """Return the metrics of runs as a table with one row per run and step.
 
     Args:
@@ -247,7 +247,8 @@ def frame(runs: Sequence[Finished]) -> "pandas.DataFrame":
         Columns ``run`` (name of the folder) and ``label``, then the settings, then the
         metrics. Metrics that a step does not have are missing values. The last are
         ``bytes``, ``uplink_bytes`` and ``downlink_bytes``: a worker's traffic up to
-        that step, at the mean rate of a round. With a server only the two links apply.
+        that step, spread evenly over each whole round if rounds repeat. With a server
+        only the two links apply.
 
     Raises:
         ModuleNotFoundError: if pandas is not installed.
@@ -258,6 +259,7 @@ def frame(runs: Sequence[Finished]) -> "pandas.DataFrame":
         reason = extras.missing(error, "experiments.frame")
         raise ModuleNotFoundError(reason, name=error.name) from None
 
+    runs = list(runs)
     table = pandas.DataFrame(
         {"run": run.folder.name, "label": run.label, **run.settings, **record}
         for run in runs
@@ -270,11 +272,13 @@ def frame(runs: Sequence[Finished]) -> "pandas.DataFrame":
 
 def _traffic(run: Finished, name: str) -> list[float]:
     """Return a worker's bytes up to each record; NaN if they were not counted."""
+    steps = [record["step"] for record in run.metrics]
+    if name in (table := run.summary.get(_timetable.KEY, {})):
+        return _timetable.totals(table, table[name])[steps].tolist()
     facts = run.summary | (run.summary.get("wire") or {})
     steady = facts.get(f"{name}_per_worker")
     early = facts.get(f"warmup_{name}_per_worker")
     if steady is None or early is None:
         return [math.nan] * len(run.metrics)
     warmup = facts.get("warmup_steps", run.settings.get("algorithm.warmup_steps")) or 0
-    steps = (record["step"] for record in run.metrics)
     return [min(k, warmup) * early + max(0, k - warmup) * steady for k in steps]

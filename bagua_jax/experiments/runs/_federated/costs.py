@@ -14,6 +14,7 @@ from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments._data.feed import Feed
 from bagua_jax.experiments.config import Run, _building, _rounds, _server, catalog
+from bagua_jax.experiments.runs import _timetable
 from bagua_jax.experiments.runs._federated import fields
 from bagua_jax.experiments.runs._federated.parts import (
     is_key,
@@ -35,6 +36,9 @@ from bagua_jax.wire._links import Parts
 
 def of_population(run: Run, facts: dict[str, Any]) -> dict[str, Any]:
     """Turn the traffic of a client that takes part into the mean over all clients."""
+    if table := facts.get(_timetable.KEY):
+        share = run.taking / run.workers
+        facts = facts | {_timetable.KEY: _timetable.scaled(table, share)}
     return facts | {
         name: x * run.taking / run.workers
         for name, x in facts.items()
@@ -58,13 +62,23 @@ def links(roles: Roles, task: Task, messages: dict[str, Any]) -> dict[str, Any]:
         parts = parts | moved.up if link == "uplink" else _downlink(roles, parts, moved)
         return {k: x for k, x in (parts | {"the model's state": state}).items() if x}
 
+    def of_step(link: str, size: float) -> float:
+        return sum(of_round(link, {"messages": size}).values()) / roles.period
+
+    def of_kind(link: str, size: float) -> float:
+        """Give each step of a round an equal part of what the runner moves."""
+        mean = size if roles.period == 1 else messages[f"{link}_bytes_per_worker"]
+        return size + of_step(link, mean) - mean
+
     listed: dict[str, Any] = {"per": "round of a client that takes part"}
     facts: dict[str, Any] = messages | {"link_parts": listed}
     for link in "uplink", "downlink":
         for name in f"{link}_bytes_per_worker", f"warmup_{link}_bytes_per_worker":
             if facts[name] is not None:
-                parts = of_round(link, {"messages": facts[name]})
-                facts[name] = sum(parts.values()) / roles.period
+                facts[name] = of_step(link, facts[name])
+        if sizes := facts.get(_timetable.KEY, {}).get(f"{link}_bytes"):
+            of_link = {f"{link}_bytes": [of_kind(link, size) for size in sizes]}
+            facts[_timetable.KEY] = facts[_timetable.KEY] | of_link
         if link in messages["link_parts"]:
             listed[link] = of_round(link, messages["link_parts"][link])
     return of_population(roles.run, facts)

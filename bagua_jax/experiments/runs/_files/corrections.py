@@ -118,6 +118,22 @@ def _rounded_products(run: Run) -> bool:
     return is_convex and run.compute == "float32" and _is_on_accelerators(run)
 
 
+@_corrected(
+    "0.11", "{name}, whose bytes, rounds and predicted times left out its first steps"
+)
+def _early_phases(run: Run) -> bool:
+    if not (summary := integrity.glance(run.folder / integrity.SUMMARY)):
+        return False  # costs are counted when a run ends
+    if "timetable" in summary:
+        return False
+    if run.algorithm.name in ("zero_one_adam", "marina"):
+        return run.algorithm.arguments.get("probability") != 1
+    sent = summary.get("wire") or {}
+    has_phase = sent.get("warmup_bytes_per_worker") != sent.get("bytes_per_worker")
+    is_named = bool(run.algorithm.arguments.get("warmup_steps"))
+    return _is_custom(run) and has_phase and not is_named
+
+
 # --- 0.10 ---
 
 

@@ -1,19 +1,27 @@
 """Uplink, downlink, gradients and communication rounds of a run, for its summary."""
 
+import bisect
+import dataclasses
+import functools
+import math
 import warnings
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, worker_local
 from bagua_jax._internal import warning
-from bagua_jax.experiments.config import Run, _building, _caches, catalog
+from bagua_jax.experiments.config import Run, _building, _caches, catalog, names
+from bagua_jax.experiments.config.messages import describe_exception
 from bagua_jax.experiments.tasks import Task
-from bagua_jax.wire import _flow, _work
+from bagua_jax.wire import _flow, _timetable, _work
 from bagua_jax.wire._links import (
     Links,
     Parts,
+    Taken,
     UnknownError,
     count_links,
     parts_of_links,
@@ -21,16 +29,27 @@ from bagua_jax.wire._links import (
 
 _REASON = "unknown_uplink_or_downlink"
 _FREE = ("seed", "learning_rate")  # arguments that cost no bytes
+_MAX_STEPS = 2**24  # of a timetable
 
 
 class _Step(NamedTuple):
     links: Links
     work: tuple[float | None, ...]  # batch gradients, full gradients, rounds
     unknown: tuple[str, ...]  # a sentence for each part of the work that is None
-    parts: dict[str, Parts]  # of each known link, after the warm-up
+    parts: dict[str, Parts]  # of each known link
 
 
-_known: dict[Any, list[_Step]] = _caches.new()  # the runs of a sweep share them
+@dataclasses.dataclass(frozen=True)
+class Counted:
+    """A timetable, and the costs of each of its kinds of steps."""
+
+    table: _timetable.Timetable
+    kinds: list[_Step]
+
+
+# The runs of a sweep share them.
+_traces: dict[Any, "_Trace"] = _caches.new()
+_timetables: dict[Any, Counted | None] = _caches.new()
 
 
 def link_facts(run: Run, task: Task, params: Any) -> dict[str, Any]:
@@ -53,7 +72,7 @@ def link_facts(run: Run, task: Task, params: Any) -> dict[str, Any]:
         UserWarning: if a value is unknown.
     """
     facts = {}
-    steps = _steps(run, task, params)
+    steps = _trace(run, task, params).stated
     for prefix, step in zip(("", "warmup_"), steps, strict=True):
         facts[f"{prefix}uplink_bytes_per_worker"] = step.links.uplink
         facts[f"{prefix}downlink_bytes_per_worker"] = step.links.downlink
@@ -86,70 +105,137 @@ def in_words(parts: Parts | None) -> str:
 
 
 def work_facts(
-    run: Run, task: Task, params: Any, steps: range | None = None
+    run: Run, task: Task, params: Any, steps: Sequence[int] | None = None
 ) -> tuple[float | None, ...]:
     """Count a worker's batch gradients, full gradients and rounds in a mean step.
 
-    Branches and coins are weighted by their shares, as for bytes. A gradient whose
-    result is not used does not count. The arguments are those of :func:`link_facts`,
-    and ``steps``: those of the mean, by default all. It matters if there is a warm-up.
+    Coins are weighted by their shares, as for bytes. A gradient whose result is not
+    used does not count. The arguments are those of :func:`link_facts`, and ``steps``:
+    the counts of those in the mean, by default all.
 
     Warns:
         UserWarning: if a value is unknown. It is then ``None``.
     """
-    later, first = _steps(run, task, params)
+    later, first = _trace(run, task, params).stated
     for sentence in later.unknown:
         warning.warn(f"{run.label}: {sentence}")
     steps = steps or range(run.steps)
-    end = min(steps.stop, run.algorithm.arguments.get("warmup_steps") or 0)
-    share = max(0, end - steps.start) / len(steps)
-    return tuple(
+    share = bisect.bisect_left(steps, _stated_warmup(run)) / len(steps)
+    stated = tuple(
         None if a is None or b is None else a + share * (b - a)
         for a, b in zip(later.work, first.work, strict=True)
     )
+    if not (found := timetable(run, task, params)):
+        return stated
+    work = np.array([kind.work for kind in found.kinds], float)
+    means = work[found.table.order[steps]].mean(0).tolist()
+    executed = tuple(None if math.isnan(x) else x for x in means)
+    if found.table.period and found.table.warmup_steps <= 1:
+        return *stated[:2], executed[2]  # epochs are counted per mean step of a period
+    return executed
 
 
-def _steps(run: Run, task: Task, params: Any) -> list[_Step]:
-    """Count a step after the warm-up, and one within it."""
-    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
+def timetable(run: Run, task: Task, params: Any) -> Counted | None:
+    """Find what each step of a run costs; ``None`` if all cost what is stated.
+
+    The arguments are those of :func:`link_facts`.
+
+    Warns:
+        UserWarning: if the algorithm's counters cannot run alone.
+    """
+    trace = _trace(run, task, params)
+    if run.steps > _MAX_STEPS or not trace.varies:
+        return None
+    # A user's method may choose its periods by the learning rate, or by its seed.
+    differs = names.is_own(run.algorithm.name) and _numbers(run) != trace.numbers
+    key = trace, run.steps, differs and _numbers(run)
+    if key not in _timetables:
+        trace = _Trace(run, task, params) if differs else trace
+        _timetables[key] = trace.timetable(run)
+    return _timetables[key]
+
+
+def _stated_warmup(run: Run) -> int:
+    return run.algorithm.arguments.get("warmup_steps") or 0
+
+
+def _numbers(run: Run) -> str:
+    run, _ = _building.evaluate(run)
+    return repr((run.algorithm.arguments, run.optimizer, run.steps))
+
+
+def _trace(run: Run, task: Task, params: Any) -> "_Trace":
     entry, layers = catalog.entry(run.algorithm.name), task.stacks()
     arguments = _building.evaluate(run)[0].algorithm.arguments
     options = {k: v for k, v in arguments.items() if k not in _FREE}
-    key = entry.factory, repr((options, run.shape, jax.tree.flatten(shapes), layers))
-    if key not in _known:
-        _known[key] = _count(run, entry.own_params, layers, shapes)
-    return _known[key]
+    shapes = jax.tree.flatten(_shapes(params))
+    key = entry.factory, repr((options, run.shape, shapes, layers))
+    if key not in _traces:
+        _traces[key] = _Trace(run, task, params)
+    return _traces[key]
 
 
-def _count(run: Run, own_params: bool, layers: Any, shapes: Any) -> list[_Step]:
-    workers = Workers.abstract(run.shape)
-    axis, peers = workers.axis_name, workers.axes[0]
+def _shapes(params: Any) -> Any:
+    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
 
-    def step(params):
-        tx = catalog.transform(run, axis, layers=layers)
-        _flow.noted_step(tx, worker_local(params, axis) if own_params else params, axis)
-        return ()
 
-    mapped = jax.shard_map(step, mesh=workers.mesh, in_specs=P(), out_specs=())
-    with warnings.catch_warnings(action="ignore"):  # the run has shown them
-        jaxpr = jax.make_jaxpr(mapped)(shapes)
-    size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(shapes))
+class _Trace:
+    """The traced step of a run's algorithm."""
 
-    def count(warmup: bool) -> _Step:
-        links = count_links(jaxpr, peers, workers.shape[0], size, warmup=warmup)
+    def __init__(self, run: Run, task: Task, params: Any):
+        workers = Workers.abstract(run.shape)
+        axis, layers = workers.axis_name, task.stacks()
+        own_params = catalog.entry(run.algorithm.name).own_params
+
+        def step(x):
+            tx = catalog.transform(run, axis, layers=layers)
+            _flow.noted_step(tx, worker_local(x, axis) if own_params else x, axis)
+            return ()
+
+        mapped = jax.shard_map(step, mesh=workers.mesh, in_specs=P(), out_specs=())
+        with warnings.catch_warnings(action="ignore"):  # the run has shown them
+            self.jaxpr = jax.make_jaxpr(mapped)(_shapes(params))
+        self.axes = dict(zip(workers.axes, workers.shape, strict=True))
+        self.numbers = _numbers(run)
+        self._size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(params))
+
+    @functools.cached_property
+    def stated(self) -> list[_Step]:
+        """A step after the warm-up, and one within it, by the shares of branches."""
+        return [self._count(Taken()), self._count(Taken(warmup=True))]
+
+    @functools.cached_property
+    def varies(self) -> bool:
+        """Whether branches differ in their costs."""
+        return bool(_timetable.forks(self.jaxpr, self.axes))
+
+    def timetable(self, run: Run) -> Counted | None:
+        try:
+            table = _timetable.of_step(
+                self.jaxpr, self.axes, run.steps, _stated_warmup(run)
+            )
+        except Exception as error:  # a finished run must get its summary
+            warning.warn(
+                f"{run.label}: its costs are by the stated shares of its branches, "
+                f"because its counters do not run alone: {describe_exception(error)}."
+            )
+            return None
+        return Counted(table, [*map(self._count, table.kinds)])
+
+    def _count(self, taken: Taken) -> _Step:
+        peers, n = next(iter(self.axes.items()))
+        links = count_links(self.jaxpr, peers, n, self._size, taken)
         gradients, rounds, unknown = (None, None), None, []
         try:
-            gradients = _work.count_gradients(jaxpr, peers, warmup=warmup)
+            gradients = _work.count_gradients(self.jaxpr, peers, taken)
         except UnknownError as error:
             unknown.append(f"the epochs are unknown: {error}")
         try:
-            rounds = _work.count_rounds(jaxpr, peers, warmup=warmup)
+            rounds = _work.count_rounds(self.jaxpr, peers, taken)
         except UnknownError as error:
             unknown.append(f"the communication rounds are unknown: {error}")
         parts = {}
-        if not warmup and links.uplink is not None:
-            parts["uplink"], down = parts_of_links(jaxpr, peers, workers.shape[0])
+        if links.uplink is not None:
+            parts["uplink"], down = parts_of_links(self.jaxpr, peers, n, taken)
             parts |= {} if links.downlink is None else {"downlink": down}
         return _Step(links, (*gradients, rounds), tuple(unknown), parts)
-
-    return [count(False), count(True)]

@@ -1,6 +1,7 @@
 """The final numbers of a run."""
 
 import functools
+import itertools
 from collections.abc import Mapping
 from typing import Any
 
@@ -16,7 +17,7 @@ from bagua_jax.experiments.runs._files.folders import (
 )
 from bagua_jax.experiments.runs._files.integrity import Journal, Mark
 from bagua_jax.experiments.runs._processes import machine
-from bagua_jax.experiments.runs._training import ancestry
+from bagua_jax.experiments.runs._training import ancestry, executed
 from bagua_jax.experiments.runs._training.counting import host_text, wire_facts
 from bagua_jax.experiments.runs._training.links import link_facts, work_facts
 from bagua_jax.experiments.runs._training.needs import model_shapes
@@ -65,13 +66,15 @@ def summarize(
     if sent:  # a resumed run has only the rest of the warm-up
         sent["warmup_steps"] = max(0, sent["warmup_steps"] - before.steps)
     cohort, steps = _server.of_cohort(before.whole(run)), lines[-1]["step"]
-    links = link_facts(cohort, task, params)
+    counts = _counts(before.steps, run.steps, lines)
+    stated = link_facts(cohort, task, params) | {"wire": sent}
+    links = executed.with_timetable(stated, text, cohort, task, params, counts)
+    sent = links.pop("wire")
     if population:
         count = functools.partial(costs.links, population.roles, task, links)
         links = grid.once(("links", repr(links)), count)
         sent = sent and costs.of_population(run, sent)
-    counts = range(before.steps, before.steps + steps)
-    batches, wholes, rounds = work_facts(cohort, task, params, counts)
+    batches, wholes, rounds = work_facts(cohort, task, params, counts[:steps])
     epochs = None
     if run._is_by_rounds and (batches, wholes) != (1, 0):
         epochs = costs.epochs(cohort, task, data, steps)
@@ -98,3 +101,10 @@ def summarize(
         "devices": jax.devices()[0].device_kind,
     }
     return summary, {name: journal.mark for name, journal in journals.items()}
+
+
+def _counts(first: int, steps: int, lines: list[dict[str, Any]]) -> list[int]:
+    """Return the algorithm's counter before each step; a skipped step leaves it."""
+    skipped = {line["step"] for line in lines if SKIP_METRIC in line}
+    advances = (step not in skipped for step in range(1, steps))
+    return [*itertools.accumulate(advances, initial=first)]

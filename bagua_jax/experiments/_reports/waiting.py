@@ -1,0 +1,102 @@
+"""When the workers of a run communicate, and who waits for whom."""
+
+import dataclasses
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from bagua_jax import wire
+from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.runs import _timetable
+from bagua_jax.wire.base import PAIRWISE
+
+
+@dataclasses.dataclass(frozen=True)
+class Kind:
+    """A kind of step.
+
+    Attributes:
+        sent: its collectives, in the mean.
+        chance: the probability of its exchange, if a coin decides that.
+    """
+
+    sent: wire.WireCount
+    chance: float = 1.0
+
+
+def steps_of(summary: Mapping[str, Any], run: Run) -> tuple[list[Kind], np.ndarray]:
+    """Return the kinds of a run's steps, and the kind of each step, [steps]."""
+    if records := _timetable.records(summary):
+        table = summary[_timetable.KEY]
+        rounds = table.get("rounds", [1] * len(records))
+        kinds = [
+            Kind(wire.WireCount.from_records(own), min(1, x or 1))
+            for own, x in zip(records, rounds, strict=True)
+        ]
+        return kinds, _timetable.order_of(table)[: run.steps]
+    facts = summary["wire"]
+    warmup, every = facts["warmup_steps"], _even_period(summary, run)
+    last = [x | {"weight": every * x["weight"]} for x in facts["collectives"]]
+    order = (np.arange(1 - warmup, run.steps + 1 - warmup) % every == 0).astype(int)
+    order[:warmup] = 2
+    records = [], last, facts["warmup_collectives"]
+    return [Kind(wire.WireCount.from_records(own)) for own in records], order
+
+
+def _even_period(summary: Mapping[str, Any], run: Run) -> int:
+    """Return the steps between exchanges; runs before 0.11 have no timetable."""
+    facts = summary["wire"]
+    if all(x["weight"] >= 1 for x in facts["collectives"]):
+        return 1
+    stated = run.algorithm.arguments.get("local_steps") or 1
+    rounds = (summary.get("rounds") or 0) - facts["warmup_steps"]
+    if rounds <= 0:
+        return stated
+    return max(stated, round((summary["steps"] - facts["warmup_steps"]) / rounds))
+
+
+def ends(
+    compute: np.ndarray,
+    took: np.ndarray,
+    kinds: Sequence[Kind],
+    order: np.ndarray,
+    coins: np.ndarray,
+) -> np.ndarray:
+    """Return the time of the slowest worker after 0, 1, 2, ... steps.
+
+    Args:
+        compute: [steps, n] seconds of each worker's steps.
+        took: [steps] seconds of communication.
+        kinds: the kinds of steps.
+        order: [steps] the kind of each.
+        coins: [steps] uniform in [0, 1).
+    """
+    n = compute.shape[1]
+    with_exchange = [_teams(x.sent.collectives, n) for x in kinds]
+    without = [
+        _teams((c for c in x.sent.collectives if c.weight >= 1), n) for x in kinds
+    ]
+    clocks, slowest = np.zeros(n), np.zeros(len(order))
+    for step, k in enumerate(order):
+        clocks += compute[step]
+        slowest[step] = clocks.max()
+        for team in with_exchange[k] if coins[step] < kinds[k].chance else without[k]:
+            clocks[team] = clocks[team].max()
+    return np.r_[0, slowest + took.cumsum()]
+
+
+def _teams(collectives: Iterable[wire.Collective], n: int) -> list[np.ndarray]:
+    """Return the sets of workers that wait for each other; in gossip, all do."""
+    groups = {
+        group
+        for c in collectives
+        if c.messages
+        for group in ([range(n)] if c.kind in PAIRWISE else c.groups)
+    }
+    team_of = np.arange(n)
+    for group in groups:
+        joined = team_of[[worker for worker in group if worker < n]]
+        team_of[np.isin(team_of, joined)] = joined.min(initial=n)
+    teams = (np.flatnonzero(team_of == k) for k in np.unique(team_of))
+    return [team for team in teams if len(team) > 1]

@@ -180,9 +180,9 @@ def _updates(run: Run, argument: str, rate: Any, where: str) -> int:
         return run.steps
     where += ".learning_rate" * (argument != "learning_rate")
     _, _, written, spans_run = optimizers._read_schedule(rate, where)
-    if not spans_run:
-        return run.steps
     if updates is None and round_steps(run) is None:
+        if not spans_run:
+            return run.steps
         warn(
             f"{where}: the schedule spans {run.steps:,} updates, because "
             f"{run.algorithm.name} has no argument local_steps. If it updates once in "
@@ -192,7 +192,7 @@ def _updates(run: Run, argument: str, rate: Any, where: str) -> int:
     if updates is None:
         updates = (run.steps - (given.get("warmup_steps") or 0)) // period(run)
     updates = max(1, updates)
-    warmup = written.get("warmup_steps", 0)
+    warmup = written.get("warmup_steps", 0) if spans_run else 0
     if updates <= warmup < run.steps:  # not an error, because 0.6 accepted it
         warn(
             f"{where}: the schedule does not advance in every step, so the run ends "

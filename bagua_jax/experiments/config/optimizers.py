@@ -10,10 +10,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.core import Tracer
 
 from bagua_jax import stacking
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments.config import OptimizerConfig, Rate, names
+from bagua_jax.experiments.config import OptimizerConfig, Rate, _schedule_ends, names
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 
 __all__ = [
@@ -233,6 +234,9 @@ def rate(value: Rate, steps: int, where: str) -> float | optax.Schedule:
     Raises:
         ConfigError: if the schedule or one of its arguments is not valid.
 
+    Warns:
+        UserWarning: if the run is too short for the schedule to reach its end.
+
     Example:
         >>> rate(0.1, 100, "learning_rate")
         0.1
@@ -252,9 +256,12 @@ def rate(value: Rate, steps: int, where: str) -> float | optax.Schedule:
         )
     try:
         made = _made_schedule(factory, given, supplied)
-        jnp.asarray(made(jnp.zeros([], jnp.int32)), jnp.float32)
+        first = jnp.asarray(made(jnp.zeros([], jnp.int32)), jnp.float32)
     except Exception as error:
         raise names.refusal(where, error) from error
+    always_ends = factory in (cosine, linear, _step_decay)
+    if not (always_ends or isinstance(first, Tracer)):
+        _schedule_ends.warn_if_unfinished(made, steps, f"{where}: {name}")
     if jax.config.values["jax_enable_x64"]:  # an int32 count gives a float32 rate
         return lambda count: made(jnp.asarray(count, jnp.int64))
     return made

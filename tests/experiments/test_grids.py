@@ -15,7 +15,13 @@ from bagua_jax.experiments import config, load, tasks
 from bagua_jax.experiments._reports import sweep as tables
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.runs._federated import at_once
-from bagua_jax.experiments.runs._training import batched, loop, scalars, stepping
+from bagua_jax.experiments.runs._training import (
+    batched,
+    compile_time,
+    loop,
+    scalars,
+    stepping,
+)
 
 RATE = "optimizer.learning_rate"
 STEPS = {"where": "simulate", "steps": 6, "checkpoint_every": 6}
@@ -43,6 +49,12 @@ def mixing(share: float = 0.5, *, axis_name):
     def update(u, state, params=None):
         return jnp.where(share > 0, share * jax.lax.pmean(u, axis_name), u), state
     return optax.GradientTransformation(optax.init_empty_state, update)
+
+@algorithm("weight")
+def typed(bound=None, factor=None, unused=None, rate=1.0, *, axis_name):
+    clip = optax.clip(bound) if isinstance(bound, float) and bound else optax.identity()
+    scale = optax.scale(rate * (factor if isinstance(factor, float) else 1.0))
+    return optax.chain(clip, scale)
 
 def of_floats(learning_rate):
     return optax.sgd(float(learning_rate))
@@ -151,7 +163,7 @@ def test_a_grid_compiles_once_and_equals_a_single_run(
 def test_the_last_run_of_a_stopped_grid_keeps_its_program(lab, sweep, monkeypatch):
     monkeypatch.setattr(*LARGE)
     monkeypatch.setattr(stepping, "_CALL_S", 0)
-    grid = STEPS | {"optimizer": "adam(0.1)"}, "optimizer.b2=0.999,0.9999"
+    grid = STEPS | {"optimizer": "adam(0.1)"}, "optimizer.b2=0.9,0.99"
     labels = []
 
     def beat(phase, label="", step=0):
@@ -188,14 +200,27 @@ def test_the_peak_of_each_schedule_can_be_an_input(name):
     np.testing.assert_allclose(traced(0.3), updates(second), rtol=1e-5)
 
 
-def test_a_number_that_can_switch_an_exchange_off_is_no_input(own_code):
-    def fields(share, rate):
-        method = {"name": "of_grids:mixing", "share": share}
-        return {"algorithms": [method], "optimizer": f"sgd({rate})"}
-
-    runs = runs_of(fields(0.0, 0.1), fields(0.5, 0.2))
-    task = tasks.quadratic()
-    assert scalars.needed_to_compile(runs, task) == [("algorithm", "share")]
+@pytest.mark.parametrize(
+    ("method", "values", "is_needed"),
+    [
+        ("of_grids:mixing", {"share": (0.0, 0.5)}, True),  # at 0 it sends nothing
+        ("of_grids:typed", {"bound": (0.0, 0.5)}, True),
+        ("of_grids:typed", {"factor": (0.1, 0.5)}, True),
+        ("of_grids:typed", {"unused": (0.1, 0.5)}, False),
+        ("of_grids:typed", {"rate": (0.1, 0.5)}, False),
+        ("of_grids:typed", {"rate": (0.9, 0.99999)}, True),  # 1 - rate would be inexact
+    ],
+)
+def test_a_number_is_no_input_if_that_would_change_a_result(
+    own_code, method, values, is_needed
+):
+    ((name, pair),) = values.items()
+    fields = [
+        {"algorithms": [{"name": method, name: x}], "optimizer": f"sgd({0.1 + x})"}
+        for x in pair
+    ]
+    needed = compile_time.needed(runs_of(*fields), tasks.quadratic())
+    assert needed == [("algorithm", name)] * is_needed
 
 
 def test_a_number_that_is_needed_at_compile_time_is_named(lab, sweep):
@@ -209,7 +234,7 @@ def test_a_number_that_is_needed_at_compile_time_is_named(lab, sweep):
 
 
 def test_each_run_gets_a_program_if_the_shared_one_fails(sweep, own_code, monkeypatch):
-    monkeypatch.setattr(scalars, "needed_to_compile", lambda *_: [])
+    monkeypatch.setattr(compile_time, "needed", lambda *_: [])
     fields = STEPS | {"optimizer": {"name": "of_grids:of_floats"}}
     status, out = sweep(fields, f"{RATE}=0.01,0.03")
     assert status == 0 and "Error" not in out

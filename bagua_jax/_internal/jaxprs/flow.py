@@ -43,6 +43,19 @@ def propagate(
     return run(forms.Body.of(jaxpr), marks)
 
 
+def operations_on(jaxpr: Any, inputs: Sequence[bool]) -> list[str]:
+    """Name the operations that depend on some inputs, in their order."""
+    found = []
+
+    def rule(eqn: Any, marks: list[bool]) -> list[bool]:
+        if any(marks):
+            found.append(eqn.primitive.name)
+        return [any(marks)] * len(eqn.outvars)
+
+    propagate(jaxpr, inputs, any, rule)
+    return found
+
+
 def settle(
     form: forms.Known,
     marks: Sequence[Mark],

@@ -151,10 +151,10 @@ def _train_kind(
     runs: Sequence[Run], waiting: set[Path], task: "Task", console
 ) -> _Ends:
     """Train the waiting ones among runs of one kind, in the fewest programs."""
-    from bagua_jax.experiments.runs._training import batched, scalars
+    from bagua_jax.experiments.runs._training import batched, compile_time, scalars
     from bagua_jax.experiments.runs._training.sharing import Grid
 
-    needed = scalars.needed_to_compile(runs, task) if len(runs) > 1 else []
+    needed = compile_time.needed(runs, task)
     parts = batched.splits(runs, needed) if needed else [runs]
     parts = [part for part in parts if _among(part, waiting)]
     if len(parts) > 1:
@@ -162,7 +162,10 @@ def _train_kind(
         reason = f"{fields} {'are' if needed[1:] else 'is'} needed at compile time"
         _say(console, _among(runs, waiting), f"in {len(parts)} programs", reason)
     for part in parts:
-        yield from _train_batched(_among(part, waiting), Grid(part), task, console)
+        if needed:  # with another value, the code may need further numbers
+            yield from _train_kind(part, waiting, task, console)
+        else:
+            yield from _train_batched(_among(part, waiting), Grid(part), task, console)
 
 
 def _train_batched(runs: Sequence[Run], grid: "Grid", task: "Task", console) -> _Ends:

@@ -31,8 +31,8 @@ from bagua_jax.experiments.runs._training import stepping
 from bagua_jax.experiments.runs._training.sharing import Grid, Numbers
 from bagua_jax.experiments.runs._training.step import Inputs
 
-_MAX_MODEL_BYTES = 2**19
-"""For a larger model, the copies in a compiled loop cost what the calls did."""
+_MAX_MODEL_BYTES = 2**22
+"""For a larger model, the copies in a compiled loop cost nearly what the calls did."""
 _MAX_COHORT_BYTES = 2**28
 """Limit on the cohort's train states, which the device gets all at once."""
 _MAX_OPERATIONS = 1e10

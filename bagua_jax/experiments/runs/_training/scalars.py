@@ -6,29 +6,18 @@ schedules.
 
 import copy
 import json
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-import jax
-import jax.numpy as jnp
-
-from bagua_jax._internal import jaxprs
-from bagua_jax._internal.extra_args import extra_args
 from bagua_jax.experiments.config import (
     OptimizerConfig,
     Run,
     _arguments,
     _building,
-    _server,
     check_value,
-    names,
     optimizers,
 )
 from bagua_jax.experiments.config._methods import optimizer_to_dict
-from bagua_jax.experiments.runs._training import float64
-from bagua_jax.experiments.runs._training.needs import AXIS, model_shapes
-from bagua_jax.experiments.tasks import Task
 
 Place = tuple[str, ...]
 """The path of a number, such as ``("optimizer", "learning_rate", "peak")``."""
@@ -40,7 +29,7 @@ SEEDS = SEED, ("algorithm", "seed")
 def of(run: Run) -> dict[Place, int | float]:
     """Return the numbers of a run, with its formulas computed."""
     numbers: dict[Place, int | float] = {}
-    for place, value in _fields(run):
+    for place, value in fields_of(run):
         if isinstance(value, float):
             numbers[place] = float(value)
         elif place in SEEDS and type(value) is int:
@@ -56,7 +45,7 @@ def differing(runs: Sequence[Run]) -> list[Place]:
 
 def kind(run: Run) -> str:
     """Return a key; runs with equal keys differ only in their numbers."""
-    fields = dict(_fields(run)) | dict.fromkeys(of(run), "a number")
+    fields = dict(fields_of(run)) | dict.fromkeys(of(run), "a number")
     facts = run.identity | {"seed": None, "optimizer": None}
     facts["algorithm"] = run.label, run.algorithm.name, run.algorithm.may_diverge
     facts |= {".".join(place): value for place, value in fields.items()}
@@ -72,7 +61,8 @@ def name(place: Place) -> str:
     return ".".join(place if place[0] == "optimizer" else place[1:])
 
 
-def _fields(run: Run) -> Iterator[tuple[Place, Any]]:
+def fields_of(run: Run) -> Iterator[tuple[Place, Any]]:
+    """Yield the seed, and all arguments of the optimizer and the algorithm."""
     run, _ = _building.evaluate(run)
     kinds = _building._argument_kinds(run)
     yield SEED, run.seed
@@ -129,65 +119,3 @@ def _put(fields: dict[str, Any], path: Place, number: Any) -> None:
         named = vars(fields[key])
         named["arguments"] = dict(named["arguments"])
         _put(named if rest[0] in named else named["arguments"], rest, number)
-
-
-def needed_to_compile(runs: Sequence[Run], task: Task) -> list[Place]:
-    """List the differing numbers of runs of one kind that cannot be inputs."""
-    run, places = runs[0], differing(runs)
-    if {*places} <= {*SEEDS} and not names.is_own(run.algorithm.name):
-        return []
-    with float64.if_asked(run), warnings.catch_warnings(action="ignore"):
-        if _can_be_inputs(run, task, places) or not _can_be_inputs(run, task, []):
-            return []  # a fault without any input shows in the training
-        return [x for x in places if not _can_be_inputs(run, task, [x])]
-
-
-@jax.disable_jit(False)
-def _can_be_inputs(run: Run, task: Task, places: Sequence[Place]) -> bool:
-    """Trace the transform; return whether neither Python nor the bytes need values."""
-    known = of(run)
-    run = _building.evaluate(_building.endless(run) if run.resume_from else run)[0]
-    has_server = _server.has_server(run)
-
-    def step(numbers: list[jax.Array], params: Any) -> Any:
-        general = with_inputs(run, dict(zip(places, numbers, strict=True)))
-        if has_server:
-            _building.period(general)
-        turns = _building.MAX_TRACED_STEPS
-        tx = _building.transform(general, AXIS, turns, task.stacks())
-        return tx.update(params, tx.init(params), params, **extra_args(lambda x: x))
-
-    trace = jax.make_jaxpr(step, axis_env=[(AXIS, min(run.peers, run.taking))])
-    try:
-        traced = trace([known[x] for x in places], model_shapes(run, task))
-    except Exception:  # libraries raise errors of any type for a traced argument
-        return False
-    # A learning rate is compared with 0 before a division, which changes no bytes.
-    is_free = [
-        x in SEEDS or x[0] == "optimizer" or "learning_rate" in x for x in places
-    ]
-    return not _decide_alone(traced, [not x for x in is_free])
-
-
-def _decide_alone(traced: Any, are_watched: Sequence[bool]) -> bool:
-    """Return whether some of the first inputs give a bool or an int without the others.
-
-    As constants they could remove an exchange, as in ``lax.cond(mixing > 0, ...)``.
-    """
-    constant, watched, other = range(3)
-    decides = False
-
-    def join(marks: Sequence[int]) -> int:
-        return max(marks, default=constant)
-
-    def rule(eqn: Any, marks: list[int]) -> list[int]:
-        nonlocal decides
-        if join(marks) == watched:
-            dtypes = (x.aval.dtype for x in eqn.outvars)
-            decides |= not all(jnp.issubdtype(x, jnp.inexact) for x in dtypes)
-        return [join(marks)] * len(eqn.outvars)
-
-    marks = [watched if x else constant for x in are_watched]
-    marks += [other] * (len(traced.in_avals) - len(marks))
-    jaxprs.propagate(traced, marks, join, rule)
-    return decides

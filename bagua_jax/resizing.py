@@ -69,7 +69,19 @@ def resize(
     flight. Copies of neighbours' models become the new model. Leaves that are equal on
     all workers do not change. Differences between the workers' models are lost. The
     section "State" of every algorithm lists which other parts are preserved, and which
-    are reset.
+    are reset. A custom state can define its own rule::
+
+        class MyState(NamedTuple):
+            momentum: Any  # worker-local, and averaged
+            memory: Any  # of the last step, and reset
+
+            def resized(self, like, params, workers):
+                return MyState(resizing.mean(self.momentum, workers), like.memory)
+
+    A state of :func:`bagua_jax.spread` has no specs, so pass ``None``::
+
+        like = new_models, new_tx.init(new_models)
+        models, opt_state = resize((models, opt_state), None, like, workers=m)
 
     Args:
         state: the state of n workers, as it is outside the per-worker program: a tuple

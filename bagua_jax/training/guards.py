@@ -51,6 +51,12 @@ def skip_not_finite(
     keep infinities there on purpose. If only a worker's *loss* is not finite, the step
     is not skipped.
 
+    An exchange inside the backward pass (:mod:`bagua_jax.overlap`) returns its state
+    next to the gradients. Guard the optimizer, and roll that state back with it::
+
+        keep = lambda new, old: jnp.where(opt_state.last_finite, new, old)
+        exchange_state = jax.tree.map(keep, new_exchange_state, exchange_state)
+
     Args:
         tx: a chain with our transforms, or any other transform.
         axis_name: the axis, or axes, of the workers; it must cover all workers.

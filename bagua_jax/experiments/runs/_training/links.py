@@ -16,6 +16,7 @@ from bagua_jax import Workers, worker_local
 from bagua_jax._internal import warning
 from bagua_jax.experiments.config import Run, _building, _caches, catalog, names
 from bagua_jax.experiments.config.messages import describe_exception
+from bagua_jax.experiments.runs._training import scalars
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.wire import _flow, _timetable, _work
 from bagua_jax.wire._links import (
@@ -166,8 +167,11 @@ def _numbers(run: Run) -> str:
 
 def _trace(run: Run, task: Task, params: Any) -> "_Trace":
     entry, layers = catalog.entry(run.algorithm.name), task.stacks()
-    arguments = _building.evaluate(run)[0].algorithm.arguments
-    options = {k: v for k, v in arguments.items() if k not in _FREE}
+    options = {
+        place: value
+        for place, value in scalars.fields_of(run)
+        if place[0] == "algorithm" and not any(name in place for name in _FREE)
+    }
     shapes = jax.tree.flatten(_shapes(params))
     key = entry.factory, repr((options, run.shape, shapes, layers))
     if key not in _traces:

@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
 
 from bagua_jax._internal.system import durable, nfs, redaction
+from bagua_jax._internal.system.busy_files import when_free
 
 __all__ = [
     "Folder",
@@ -305,7 +306,7 @@ class Folder:
             durable.link(part, target)
         except FileExistsError:
             nfs.refresh(target)
-            return _have_same_bytes(part, target)
+            return when_free(_have_same_bytes, part, target)
         except OSError as error:
             if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS):
                 raise
@@ -320,7 +321,7 @@ class Folder:
         """Read a blob; see :class:`Store`."""
         with explained():
             try:
-                return nfs.look_twice(_read, self._file(name))
+                return when_free(nfs.look_twice, _read, self._file(name))
             except FileNotFoundError:
                 return None
 
@@ -343,7 +344,7 @@ class Folder:
     def drop(self, name: str) -> None:
         """Delete a blob; see :class:`Store`."""
         with explained(), contextlib.suppress(FileNotFoundError):
-            nfs.look_twice(os.unlink, self._file(name))
+            when_free(nfs.look_twice, os.unlink, self._file(name))
 
     def path_of(self, name: str) -> Path:
         """Return the file of a blob, if the name is a valid one."""
@@ -415,7 +416,7 @@ def _read(path: str) -> bytes:
 
 def _remove(file: str) -> None:
     with contextlib.suppress(FileNotFoundError):
-        os.unlink(file)
+        when_free(os.unlink, file)
 
 
 def _have_same_bytes(one: str, other: str) -> bool:

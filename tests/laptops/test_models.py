@@ -1,5 +1,6 @@
 """Imitate single rules of Windows, macOS and Colab. ``tour.py`` is for real systems."""
 
+import itertools
 import os
 import platform
 from importlib import metadata
@@ -9,7 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from bagua_jax import planning, processes
-from bagua_jax._internal.system import windows
+from bagua_jax._internal.system import busy_files, windows
+from bagua_jax.asynchrony import stores
 from bagua_jax.asynchrony.hub import Hub
 from bagua_jax.experiments import cli
 from bagua_jax.experiments.runs._files import moving
@@ -113,3 +115,29 @@ def test_doctor_compares_the_gpu_plugin_with_jaxlib(is_stale, monkeypatch, capsy
     said = capsys.readouterr().out
     assert (f'pip install "jax[cuda12]=={needed}"' in said) == is_stale
     assert ("will compute on GPUs" in said) != is_stale
+
+
+def test_a_store_waits_for_a_file_that_another_learner_has_open(monkeypatch):
+    def busy_at_first(act):
+        answers = itertools.cycle([True, False])
+
+        def on_ntfs(*args):
+            if next(answers):
+                raise PermissionError(13, "Sharing violation")
+            return act(*args)
+
+        return on_ntfs
+
+    store = stores.Folder("store")
+    with monkeypatch.context() as patch:
+        patch.setattr(busy_files, "sys", SimpleNamespace(platform="win32"))
+        patch.setattr(stores, "_read", busy_at_first(stores._read))
+        for name in ("link", "replace", "unlink"):
+            patch.setattr(os, name, busy_at_first(getattr(os, name)))
+        assert store.put("blob", b"old", once=True) and store.put("blob", b"new")
+        assert store.get("blob") == b"new"
+        store.drop("blob")
+        assert os.listdir("store") == []
+        patch.setattr(busy_files, "_PATIENCE_S", 0)
+        with pytest.raises(PermissionError):
+            store.get("blob")

@@ -12,6 +12,7 @@ import sys
 import tempfile
 import time
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -126,12 +127,26 @@ def wire_what_if_and_notebooks():
 
 
 def two_islands_meet_in_a_folder():
-    python(
+    said = python(
         "-c",
         "import doctest; from bagua_jax.asynchrony import islands\n"
-        "result = doctest.testmod(islands)\n"
-        "assert result.attempted and not result.failed",
+        "print(doctest.testmod(islands))",
     )
+    assert re.search("failed=0, attempted=[1-9]", said), said
+
+
+def a_blob_is_replaced_and_deleted_while_others_read_it():
+    from bagua_jax.asynchrony import Folder
+
+    store = Folder("store")
+
+    def use(turn):
+        store.put("blob", b"data", once=turn % 2 == 0)
+        assert store.get("blob") in (b"data", None)
+        store.drop("blob")
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(use, range(400)))
 
 
 def processes_work_or_are_refused_in_one_line():
@@ -160,6 +175,7 @@ STOPS = [
     a_label_changes_its_case,
     sweep_compare_and_report,
     wire_what_if_and_notebooks,
+    a_blob_is_replaced_and_deleted_while_others_read_it,
     two_islands_meet_in_a_folder,
     processes_work_or_are_refused_in_one_line,
     the_programs_of_the_readme,

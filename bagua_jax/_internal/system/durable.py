@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from typing import IO
 
 from bagua_jax._internal.system import nfs
+from bagua_jax._internal.system.busy_files import when_free
 
 Location = str | os.PathLike[str]
 
@@ -54,7 +55,7 @@ def replacing(path: Location) -> Iterator[IO[bytes]]:
 def replace(source: Location, target: Location) -> None:
     """Rename a closed file, or a folder with all that is in it, like ``os.replace``."""
     sync_all(source)
-    os.replace(source, target)
+    when_free(os.replace, source, target)
     sync(_parent(target))
 
 
@@ -65,7 +66,7 @@ def link(source: Location, target: Location) -> None:
         FileExistsError: if ``target`` exists.
     """
     sync(source)
-    os.link(source, target)
+    when_free(os.link, source, target)
     sync(_parent(target))
 
 

@@ -428,24 +428,35 @@ def _run_until_optimized(
         command = _child_command(str(folder), [*flags, f"--xla_dump_to={folder}"])
         quiet = subprocess.DEVNULL
         with subprocess.Popen(**command, stdout=quiet, stderr=quiet) as child:
-            try:  # XLA writes its report on memory after the HLO
-                while not (reports := [*folder.glob("*-memory-usage-report.txt")]):
-                    if child.poll() is not None:
-                        return None
+            try:
+                while child.poll() is None and not _finished_dump(folder):
                     if time.monotonic() > deadline:
                         raise TimeoutError(f"not compiled after {limit_s:g} s")
                     time.sleep(0.05)
             finally:
                 child.kill()
-        dump = Path(str(reports[0]).replace("-memory-usage-report", ""))
-        buffers = dump.with_stem(f"{dump.stem}-buffer-assignment")
-        if not (dump.exists() and buffers.exists()):
+        dump = _finished_dump(folder)
+        if dump is None:
             return None
+        buffers = dump.with_stem(f"{dump.stem}-buffer-assignment")
         sizes = re.findall(
             r"allocation \d+: size (\d+),.*preallocated-temp",
             buffers.read_text("utf-8"),
         )
         return _Optimized(dump.read_text("utf-8"), sum(map(int, sizes)))
+
+
+def _finished_dump(folder: Path) -> Path | None:
+    """Return the file of the optimized HLO, once it and its buffers are complete.
+
+    Since jax 0.12, XLA writes these files in parallel. Then it rewrites its options.
+    """
+    for dump in folder.glob("*after_optimizations.txt"):
+        module = dump.name.partition(".")[0]
+        for options in folder.glob(f"{module}.*.debug_options"):
+            if options.stat().st_mtime_ns >= dump.stat().st_mtime_ns:
+                return dump
+    return None
 
 
 def _run(request: Mapping[str, Any], program: str) -> dict[str, Any]:

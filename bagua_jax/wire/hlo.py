@@ -354,13 +354,26 @@ def _parse_module(text: str) -> _Module:
             end = _split(rest, 1)[1] + 1 if rest.startswith("(") else rest.index(" ")
             opcode, _, tail = rest[end:].strip().partition("(")
             name = name.lstrip("%")
-            body[name] = _Instruction(name, rest[:end], opcode, tail, root)
+            op = _Instruction(name, rest[:end], opcode, tail, root)
+            for operand in op.operands if "#" in tail else ():
+                _add_element(body, operand)
+            body[name] = op
         elif line.endswith("{") and (name := re.match(r"(ENTRY )?%?([^\s(]+)", line)):
             body = computations[name[2]] = {}
             entry = name[2] if name[1] else entry
     replicas = int(header.get("replica_count", 1))
     partitions = int(header.get("num_partitions", 1))
     return _Module(replicas, partitions, entry, computations)
+
+
+def _add_element(body: dict[str, _Instruction], name: str) -> None:
+    """Define ``x#1``, which the dumps of jax 0.12 write for an element of a tuple."""
+    whole, _, index = name.rpartition("#")
+    if whole and name not in body:
+        _add_element(body, whole)
+        shape = _split(body[whole].shape, 1)[0][int(index)]
+        tail = f"%{whole}), index={index}"
+        body[name] = _Instruction(name, shape, "get-tuple-element", tail)
 
 
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|[()\[\]{},]')

@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import os
 from pathlib import Path
 
 import jax
@@ -167,6 +168,27 @@ def test_sorts_softmax_and_scatters_cost_their_bytes(cuda):
     assert line.sorts == 1 and "1 sorts, one pass assumed" in str(line)
     early = kernels(compiling._optimized_hlo(lowered, cluster))
     assert early == kernels(compiled.hlo)
+
+
+def test_a_dump_may_name_the_elements_of_a_tuple_by_their_places():
+    text = """HloModule step
+ENTRY %main (x: (s32[], (u8[7], f32[100]))) -> bf16[100] {
+  %x = (s32[], (u8[7]{0}, f32[100]{0})) parameter(0)
+  ROOT %half = bf16[100]{0} convert(%x#1#1), metadata={op_name="step #2"}
+}"""
+    assert [(kernel.kind, kernel.bytes) for kernel in kernels(text)] == [
+        ("convert", 600)
+    ]
+
+
+def test_a_dump_is_read_only_after_xla_has_finished_it(tmp_path):
+    options = tmp_path / "module_0001.jit_step.debug_options"
+    dump = tmp_path / "module_0001.jit_step.sm_9.0a_gpu_after_optimizations.txt"
+    for second, file in enumerate([options, dump, options]):
+        assert compiling._finished_dump(tmp_path) is None
+        file.touch()
+        os.utime(file, (second, second))
+    assert compiling._finished_dump(tmp_path) == dump
 
 
 # --- bounds ---

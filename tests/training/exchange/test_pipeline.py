@@ -22,7 +22,7 @@ from jax.sharding import PartitionSpec as P
 from training.exchange.test_compressors import CODEC, FSDP, SHARDED
 
 import bagua_jax
-from bagua_jax import Workers, planning, wire
+from bagua_jax import Workers, planning
 from bagua_jax.compressors import identity
 from bagua_jax.planning import _steps
 
@@ -303,11 +303,11 @@ def test_products_run_between_the_start_and_the_end_of_messages(name):
         lowered, cluster, planning.Constants(50 / 8), "default"
     )
     is_product = lambda work: "dot_general" in work.path or "gemm" in work.name  # noqa: E731
-    codes = {c.name for c in wire.count(compiled).collectives if c.dtype == "u8"}
+    sent = _steps._by_scheduled_name(compiled)
     ours = [
         c
         for c in planning.timeline(compiled).collectives
-        if "bagua_exchange" in c.path and c.name in codes
+        if "bagua_exchange" in c.path and sent[c.name].dtype == "u8"
     ]
     alone = [c for c in ours if not any(map(is_product, c.covered))]
     assert sum(c.weight for c in ours) >= depth

@@ -96,3 +96,5 @@ def test_a_run_that_blew_up_has_diverged_under_any_name_of_its_metric(lab):
         output=lab.root,
     )
     assert [run.summary["diverged"] for run in runs] == [False, True]
+    stable = experiments.frame(run for run in runs if not run.summary["diverged"])
+    assert stable.equals(experiments.frame(runs[:1])) and len(stable) == 5

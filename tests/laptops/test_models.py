@@ -122,7 +122,7 @@ def test_a_store_waits_for_a_file_that_another_learner_has_open(monkeypatch):
         answers = itertools.cycle([True, False])
 
         def on_ntfs(*args):
-            if next(answers):
+            if os.path.exists(args[0]) and next(answers):
                 raise PermissionError(13, "Sharing violation")
             return act(*args)
 
@@ -140,4 +140,4 @@ def test_a_store_waits_for_a_file_that_another_learner_has_open(monkeypatch):
         assert os.listdir("store") == []
         patch.setattr(busy_files, "_PATIENCE_S", 0)
         with pytest.raises(PermissionError):
-            store.get("blob")
+            store.put("blob", b"late")

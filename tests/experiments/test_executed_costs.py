@@ -19,7 +19,7 @@ from bagua_jax.experiments._costs import search
 from bagua_jax.experiments._reports import clock, page, traffic
 from bagua_jax.experiments._reports.curves import cumulative
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._training import links
+from bagua_jax.experiments.runs._training import links, summary
 
 STEPS = 123  # which ends inside of a round
 COLLECTIVES = "psum pmean pmax pmin psum_scatter all_gather all_to_all ppermute".split()
@@ -132,6 +132,13 @@ def test_each_learning_rate_of_a_grid_gets_its_own_rounds():
         run = run_of("phased_methods:by_rate", optimizer={"learning_rate": rate})
         share = links.work_facts(run, tasks.quadratic(), PARAMS)[2]
         assert STEPS * share == pytest.approx(rounds)
+
+
+def test_a_skipped_exchange_is_paid_for_again():
+    counts = summary._counts(0, 8, [{"step": 4, summary.SKIP_METRIC: 1}])
+    assert counts == [0, 1, 2, 3, 3, 4, 5, 6]
+    run = run_of("local_sgd(local_steps=4)", steps=8)
+    assert 5 * links.work_facts(run, tasks.quadratic(), PARAMS, counts[:5])[2] == 2
 
 
 def trained(lab, *algorithms, output="runs", **fields):

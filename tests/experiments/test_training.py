@@ -90,6 +90,7 @@ def test_a_run_matches_sgd_in_numpy(rate, rates, changes):
     np.testing.assert_allclose(trained(run).params, by_hand(run, rates), atol=2e-6)
 
 
+@pytest.mark.filterwarnings("ignore:.*does not reach its end")
 def test_advice_on_a_diverged_run_points_out_a_learning_rate_near_zero():
     """The advice differs if the learning rate falls to zero.
 

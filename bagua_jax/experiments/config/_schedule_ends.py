@@ -39,6 +39,7 @@ def warn_if_unfinished(schedule: optax.Schedule, steps: int, what: str) -> None:
     only_underflows = ((later != 0) & (abs(later) < 1e-20)).any()
     has_end = (later[-_POINTS // 4 :] == end).all() and not only_underflows
     if has_end and abs(last - end) > _NEAR * abs(rates).max():
+        end = end if abs(end) > 1e-6 * abs(rates).max() else 0  # but for rounding
         warn(
             f"{what} is at {last:.3g} after the run's {steps:,} updates, and does not "
             f"reach its end of {end:.3g}. Shorten its warm-up or its decay, or train "

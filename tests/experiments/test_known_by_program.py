@@ -266,8 +266,8 @@ def capped(cap, least=jax.numpy.minimum):
 
 def test_a_grid_traces_once_for_each_method_and_our_own_code_never(session):
     calls = []
-    of = digests.of
-    session.monkeypatch.setattr(digests, "of", lambda x: calls.append(x) or of(x))
+    of = traced._digest
+    session.monkeypatch.setattr(traced, "_digest", lambda *x: calls.append(x) or of(*x))
     experiments.run(SMALL, task="quadratic")
     assert not calls
     grid = {"seed": [0, 1], "optimizer.learning_rate": [0.1, 0.2]}

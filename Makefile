@@ -100,6 +100,7 @@ $(PARTS): $(DEV)
 test-oracles: $(DEV)
 	XLA_FLAGS= $(BIN)/pytest $(IN_TWO) $(CASES) tests/algorithms/test_equations.py \
 	    tests/primitives/test_compositions.py tests/experiments/test_runner_oracle.py \
+	    tests/experiments/test_grids.py \
 	    tests/test_docs.py::test_the_examples_of_a_page_print_their_output_in_a_fresh_python
 
 # Uses a separate environment, because jax loads the CUDA plugin in every process. The two

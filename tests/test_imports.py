@@ -433,6 +433,7 @@ def test_only_numerics_checks_for_non_finite_values():
     assert {found.rpartition(".")[2] for found in ordered} == {"sort"}
     del places["bagua_jax.theory._derived.probes"]  # it tests code, and sends nothing
     del places["bagua_jax.compressors._short_draws"]  # it orders random words, not data
+    del places["bagua_jax.experiments.runs._federated.at_once"]  # it sorts counters
     numbers = [f"bagua_jax.compressors.{name}" for name in ("numerics", "selection")]
     places.pop("bagua_jax._internal.debugging")  # it tests as the flags of JAX do
     assert list(places) == numbers, places

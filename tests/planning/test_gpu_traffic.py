@@ -246,13 +246,15 @@ def test_the_search_for_loaded_weights_costs_later_steps_no_traffic(
     assert benchmark.measure(row) == without | {"kernels": without["kernels"] + 1}
 
 
+IS_OLD_JAX = jax.__version_info__ < (0, 12)
 SIZES = [  # row, model, workers; most kernels, and temporary bytes per parameter
     ("bytegrad", "gpt2", 512, 400, 5),
     (MEAN("topk(0.01)"), "deep", 64, 300, 17),
     (MEAN("topk(0.01)"), "deep", 512, 500, 14),
     ("demo", "deep", 512, 700, 14),
     ("low_precision_decentralized", "deep", 64, 350, 14),
-    ("low_precision_decentralized", "gpt2", 8, 700, 9.5),  # and its first update
+    # This bounds the first update too. XLA makes a quarter more kernels in jax 0.12.
+    ("low_precision_decentralized", "gpt2", 8, 700 if IS_OLD_JAX else 880, 9.5),
 ]
 
 

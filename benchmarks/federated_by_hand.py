@@ -57,7 +57,9 @@ def draw_plan(clients: Feed, seed: int) -> tuple[np.ndarray, ...]:
     rows = np.zeros((*who.shape, 64, 10), np.int32)
     for at, client in np.ndenumerate(who):
         for epoch in np.split(rows[at][: steps[at]], 2):
-            epoch[:] = np.resize(rng.permutation(clients.members[client]), epoch.shape)
+            epoch[:] = np.resize(
+                rng.permutation(clients.members[int(client)]), epoch.shape
+            )
     return rows, steps, sizes / sizes.sum(-1, keepdims=True)
 
 

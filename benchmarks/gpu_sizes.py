@@ -15,6 +15,7 @@ ROWS = (
     PLAIN,
     "gradient_allreduce",
     "bytegrad",
+    "bytegrad(block=128)",
     "qadam",
     "decentralized",
     "low_precision_decentralized",

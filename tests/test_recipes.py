@@ -109,7 +109,7 @@ def test_recipe_matches_the_plain_program(name, monkeypatch):
         assert losses[-1] < 1.3 * expected[-1]
         losses, expected = losses[:-20], expected[:-20]
     # A slightly different policy collects different rewards.
-    rtol = 0.3 if "reinforcement" in name else 0.03
+    rtol = {"reinforcement": 0.15, "pmap_reinforcement": 0.3}.get(name, 0.02)
     np.testing.assert_allclose(losses, expected, rtol=rtol)
 
 
@@ -137,7 +137,9 @@ def test_gpt2_matches_the_plain_program(monkeypatch, tmp_path):
     assert 1 <= PAGE["count"](program) <= 5
     with jax.numpy_rank_promotion("allow"):
         plain = run(PAGE["plain"](program))
+        exact = run(uncompressed(program))
         losses, sent = run(program)
+    np.testing.assert_allclose(exact.losses, plain.losses, rtol=1e-5)
     np.testing.assert_allclose(losses, plain.losses, rtol=0.01)
     assert sent.item() < 0.3 * plain.sent.item()
 

@@ -50,8 +50,12 @@ settings.register_profile(
 )
 settings.load_profile("any machine")
 
-# A user's module, which can be imported only from its own folder.
-collect_ignore = ["experiments/own_federated.py", "experiments/own_methods.py"]
+# Users' modules, which register their methods when they are imported.
+collect_ignore = [
+    "experiments/own_federated.py",
+    "experiments/own_methods.py",
+    "experiments/phased_methods.py",
+]
 collect_ignore += ["cluster"]  # needs root and SLURM: make test-cluster
 
 pytest_plugins = ["sets", "resuming", "deprecations"]

@@ -82,7 +82,7 @@ def _state_of(run: Run, journal: attempts.Journal) -> tuple[str, str]:
 
 def train_runs(runs: Sequence[Run], load: "Load", console) -> list[RunError]:
     """Train runs, several at once if possible; return an error for each failure."""
-    from bagua_jax.experiments.runs._training import batched, checks
+    from bagua_jax.experiments.runs._training import batched, checks, scalars
     from bagua_jax.experiments.runs._training.progress import duration
 
     kinds: dict[str, list[Run]] = {}
@@ -107,6 +107,10 @@ def train_runs(runs: Sequence[Run], load: "Load", console) -> list[RunError]:
     if firsts := [own[0] for own in groups]:  # report mistakes once
         with failing(_among(runs, waiting)):
             checks.try_out_settings(firsts, load(firsts[0].task), console.print)
+    for label in dict.fromkeys(run.label for run in firsts):
+        parts = [own for own in groups if own[0].label == label]
+        fields = scalars.differing_constants([own[0] for own in parts])
+        _say_programs(console, parts, fields)
     begun, done, names = time.monotonic(), 0, display_names(runs)
     for own in _failed_last(groups):
         alike = kinds[batched.kind(own[0])]
@@ -157,10 +161,8 @@ def _train_kind(
     needed = compile_time.needed(runs, task)
     parts = batched.splits(runs, needed) if needed else [runs]
     parts = [part for part in parts if _among(part, waiting)]
-    if len(parts) > 1:
-        fields = " and ".join(map(scalars.name, needed))
-        reason = f"{fields} {'are' if needed[1:] else 'is'} needed at compile time"
-        _say(console, _among(runs, waiting), f"in {len(parts)} programs", reason)
+    fields = [*map(scalars.name, needed)]
+    _say_programs(console, [_among(part, waiting) for part in parts], fields)
     for part in parts:
         if needed:  # with another value, the code may need further numbers
             yield from _train_kind(part, waiting, task, console)
@@ -211,6 +213,15 @@ def _train_in_turns(
     _say(console, left, f"in {len(left)} programs", obstacle)
     for run in left:
         yield [(run, _train_single(run, task, _log(console)))]
+
+
+def _say_programs(console, parts: Sequence[list[Run]], fields: Sequence[str]) -> None:
+    """Say which fields give each part of a method's runs a program of its own."""
+    if len(parts) > 1 and fields:
+        verb = "are" if fields[1:] else "is"
+        reason = f"{' and '.join(fields)} {verb} needed at compile time"
+        runs = [run for part in parts for run in part]
+        _say(console, runs, f"in {len(parts)} programs", reason)
 
 
 def _say(console, runs: Sequence[Run], how: str, reason: str) -> None:

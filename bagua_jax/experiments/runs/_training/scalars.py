@@ -45,11 +45,22 @@ def differing(runs: Sequence[Run]) -> list[Place]:
 
 def kind(run: Run) -> str:
     """Return a key; runs with equal keys differ only in their numbers."""
+    return json.dumps([run._version, _constants(run)], sort_keys=True, default=repr)
+
+
+def differing_constants(runs: Sequence[Run]) -> list[str]:
+    """Name the fields by which runs of one algorithm are of several kinds."""
+    listed = [*map(_constants, runs)]
+    keys = dict.fromkeys(key for own in listed for key in own)
+    found = (key for key in keys if len({repr(own.get(key)) for own in listed}) > 1)
+    return [key.removeprefix("algorithm.") for key in found]
+
+
+def _constants(run: Run) -> dict[str, Any]:
     fields = dict(fields_of(run)) | dict.fromkeys(of(run), "a number")
     facts = run.identity | {"seed": None, "optimizer": None}
     facts["algorithm"] = run.label, run.algorithm.name, run.algorithm.may_diverge
-    facts |= {".".join(place): value for place, value in fields.items()}
-    return json.dumps([run._version, facts], sort_keys=True, default=repr)
+    return facts | {".".join(place): value for place, value in fields.items()}
 
 
 def name(place: Place) -> str:

@@ -233,6 +233,19 @@ def test_a_number_that_is_needed_at_compile_time_is_named(lab, sweep):
     assert sorted(sent) == [48, 48, 96, 96]
 
 
+def test_an_integer_is_named_as_needed_at_compile_time(sweep):
+    fields = STEPS | {"algorithms": [{"name": "local_sgd", "local_steps": 1}]}
+    status, out = sweep(fields, "algorithms.local_sgd.local_steps=1,2")
+    assert status == 0
+    assert "2 runs in 2 programs: local_steps is needed at compile time" in out
+
+
+def test_a_grid_of_peaks_names_a_missing_learning_rate(sweep):
+    fields = STEPS | {"algorithms": [{"name": "qadam", "warmup_steps": 2}]}
+    status, out = sweep(fields, f"{RATE}.peak=0.01,0.03")
+    assert status == 2 and "algorithms.qadam.learning_rate is missing" in out
+
+
 def test_each_run_gets_a_program_if_the_shared_one_fails(sweep, own_code, monkeypatch):
     monkeypatch.setattr(compile_time, "needed", lambda *_: [])
     fields = STEPS | {"optimizer": {"name": "of_grids:of_floats"}}

@@ -212,6 +212,12 @@ def _merged(old: Any, kind: str, keys: list[str], value: Any, path: str) -> Any:
     below = _kind_of(key, kind, section) if rest or isinstance(value, dict) else key
     if rest and inner is None and below in _CALLS:
         inner = _default(_parameters(kind, section).get(key))
+        if inner is None and below == "learning_rate" and rest != ["name"]:
+            raise ConfigError(
+                f"{path}: there is no schedule with this argument, because "
+                f"{path.removesuffix('.' + rest[-1])} is missing. Write one there, "
+                "such as cosine(0.001)."
+            )
         if rest == ["name"] and _by_name(below, inner).get("name") != value:
             inner = None  # the arguments of a default are not the user's
     if isinstance(value, Drawn) and not rest:

@@ -30,7 +30,7 @@ class RunCommand(base.OnConfig):
             whose rate is per node, or a file.
         gradient_seconds: Also --compute. Compute time of a step on the predicted
             machine: A seconds, or A+B to add an exponential time with mean B.
-        clock: Both flags in one, as NETWORK:A+B.
+        clock: Sets --network and --gradient-seconds at once, as NETWORK:A+B.
         figures: Draw the curves as PNG and SVG files, after the HTML report is written.
         reuse: Keep existing runs although your own code or data have changed.
     """

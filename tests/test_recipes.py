@@ -113,6 +113,20 @@ def test_recipe_matches_the_plain_program(name, monkeypatch):
     np.testing.assert_allclose(losses, expected, rtol=rtol)
 
 
+def test_the_shard_map_recipe_takes_error_feedback_as_it_advises():
+    program = text_of("shard_map")
+    edited = re.sub(
+        r"@jax.jit\n@jax.shard_map.*",
+        '@bagua_jax.data_parallel(mesh, axis="data")',
+        program.replace("block=128", 'block=128, error_feedback="both"'),
+    )
+    found = {}
+    exec(edited, found)
+    expected = run(PAGE["plain"](program)).losses
+    np.testing.assert_allclose(found["losses"], expected, rtol=0.02)
+    assert found["losses"] != [*run(program).losses]
+
+
 @pytest.mark.release
 def test_gpt2_matches_the_plain_program(monkeypatch, tmp_path):
     """Run one layer of GPT-2 with Hugging Face's weights, if they can be downloaded."""

@@ -113,7 +113,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     machine.expect_no_accelerator()
     argv = list(sys.argv[1:] if argv is None else argv)
     try:
-        with process.borrowed(_print_warning):
+        with process.borrowed(_print_warning, argv):
             status = _run_command(renamed.translate_flags(argv))
     except stopping.Stop as stop:
         if stopping.in_force:

@@ -3,6 +3,7 @@
 import functools
 import importlib
 import importlib.util
+import json
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,7 +19,7 @@ from bagua_jax import experiments, theory
 from bagua_jax._internal.jaxprs import digests
 from bagua_jax._internal.system import stopping
 from bagua_jax.entries import algorithm
-from bagua_jax.experiments import config, tasks
+from bagua_jax.experiments import cli, config, tasks
 from bagua_jax.experiments.config import _caches, catalog
 from bagua_jax.experiments.runs._training import sources, traced, verdicts
 from bagua_jax.experiments.runs._training.member import Member
@@ -210,6 +211,41 @@ def test_a_script_gets_the_result_of_its_arguments(session, monkeypatch, is_on_h
     monkeypatch.setattr(verdicts, "slurm", SimpleNamespace(job=lambda: "7"))
     assert [*map(train, "1221")] == [(1, [1, 2]), (2, [1, 2]), (2, []), (1, [])]
     assert is_on_host or train("1", "--plot") == (1, [])
+
+
+def test_a_script_gets_the_result_of_its_variables(session, monkeypatch):
+    text = "import os" + STUDY.replace("1 * x", "int(os.environ['FACTOR']) * x")
+
+    def start(**variables):
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        session.restart(text, "__main__")
+        return "__main__:on_host"
+
+    session.stop(start(FACTOR="01"))
+    assert session.train(start(FACTOR="1")) == (1, [2])
+    assert session.train(start(FACTOR="2")) == (2, [1, 2])
+    assert session.train(start(TERMINAL="another")) == (2, [])
+    assert session.train(start(FACTOR="1")) == (1, [])
+
+
+def test_a_script_that_calls_main_gets_the_result_of_its_arguments(
+    session, monkeypatch
+):
+    Path("e.yaml").write_text(json.dumps(SMALL | {"task": "__main__:on_host"}))
+    text = "import sys" + STUDY.replace("1 * x", "(1 + ('twice' in sys.argv)) * x")
+
+    def train(own=(), flags=()):
+        monkeypatch.setattr(sys, "argv", ["study.py", *own, *flags])
+        session.restart(text, "__main__")
+        session.saved = []
+        assert cli.main(["run", "e.yaml", *flags]) == 0
+        (run,) = experiments.load("runs/e")
+        return round(run.summary["eval/value"]), session.saved
+
+    assert train() == (1, [2])
+    assert train(flags=["--no-figures"]) == (1, [])
+    assert train(own=["twice"]) == (2, [2])
 
 
 @pytest.mark.filterwarnings("ignore:.*has other constants")

@@ -3,7 +3,7 @@
 import contextlib
 import os
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 from bagua_jax._internal import renamed
 from bagua_jax.experiments.config import _caches, _code, _keywords
@@ -20,11 +20,12 @@ _VARIABLES = "NPROC", "MLFLOW_HTTP_REQUEST_MAX_RETRIES", "MLFLOW_ALLOW_FILE_STOR
 
 
 @contextlib.contextmanager
-def borrowed(show: Callable[..., None]) -> Iterator[None]:
+def borrowed(show: Callable[..., None], words: Sequence[str] = ()) -> Iterator[None]:
     """Run one command, which shows each warning once; a sweep would repeat them.
 
     Args:
         show: takes the arguments of ``warnings.showwarning``.
+        words: its command line, if it has one.
     """
     shown: set[str] = set()
 
@@ -38,7 +39,7 @@ def borrowed(show: Callable[..., None]) -> Iterator[None]:
     _caches.clear()
     with warnings.catch_warnings(action="default", category=renamed.OldName):
         warnings.showwarning = show_once
-        with _code.command():
+        with _code.command(words):
             yield
 
 

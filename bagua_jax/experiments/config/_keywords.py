@@ -32,11 +32,6 @@ _FLAG = re.compile(
 )
 
 
-def is_in_python() -> bool:
-    """Return whether a function such as ``experiments.run`` is being called."""
-    return _IS_PYTHON.get()
-
-
 def spoken(message: str) -> str:
     """Return a message as its reader needs it.
 

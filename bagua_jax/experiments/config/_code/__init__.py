@@ -1,12 +1,13 @@
 """Digests of the user's own code, as it is loaded in this process."""
 
+import ast
 import contextlib
 import importlib.machinery
 import importlib.util
 import os
 import sys
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from types import ModuleType
 
@@ -31,9 +32,14 @@ class _Command:
         unknown_digest: its digest of all code that cannot be compared.
         changed: modules that are no known version of their file.
         sources: the results of :func:`sources_of`.
+        arguments: those of the process, unless they are the command's own words.
+        environment: the environment variables when it began.
     """
 
-    def __init__(self, earlier: Iterable[str] = ()):
+    def __init__(self, earlier: Iterable[str] = (), words: Sequence[str] = ()):
+        given = sys.argv[1:]
+        self.arguments = [] if given == [*words[-len(given) :]] else given
+        self.environment = dict(os.environ)
         self.earlier = {*earlier}
         self.unknown_digest = UNKNOWN + os.urandom(8).hex()
         self.changed: set[str] = set()
@@ -45,9 +51,9 @@ _scripts = weakref.WeakKeyDictionary[ModuleType, Source]()
 
 
 @contextlib.contextmanager
-def command() -> Iterator[None]:
+def command(words: Sequence[str] = ()) -> Iterator[None]:
     """Look at the modules again, and then take them as fixed until the block ends."""
-    _commands.append(_Command(sys.modules))
+    _commands.append(_Command(sys.modules, words))
     try:
         yield
     finally:
@@ -83,6 +89,19 @@ def modules(names: Iterable[str]) -> dict[str, Source]:
     """Return the modules of some ``module:name``, and the user's that they import."""
     roots = (_in_its_module(name).partition(":")[0] for name in names)
     return {name: source for root in roots for name, source in sources_of(root).items()}
+
+
+def arguments() -> list[str]:
+    """Return the arguments of the script that has called the current command."""
+    return _commands[-1].arguments
+
+
+def variables(names: Iterable[str]) -> list[tuple[str, str]]:
+    """List the environment variables that the code of some ``module:name`` quotes."""
+    trees = (source.tree for source in modules(names).values() if source.tree)
+    nodes = (node for tree in trees for node in ast.walk(tree))
+    quoted = {node.value for node in nodes if isinstance(node, ast.Constant)}
+    return sorted(x for x in _commands[-1].environment.items() if x[0] in quoted)
 
 
 def was_loaded_earlier(module: str) -> bool:

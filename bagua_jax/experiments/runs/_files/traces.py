@@ -24,7 +24,9 @@ class Trace:
         is_sampled: whether ``data`` leaves out some elements.
         turn: how many other programs its process had had for this run, from the same
             files. A script may loop over tasks.
-        arguments: of the command line of a script that has called ``experiments.run``.
+        arguments: of the command line of the script that has its code.
+        variables: of the environment variables that such a script names, if some part
+            is opaque.
     """
 
     task: str
@@ -40,6 +42,7 @@ class Trace:
     is_sampled: bool = False
     turn: int = 0
     arguments: str = ""
+    variables: str = ""
 
     def differences(self, other: "Trace") -> tuple[Part, ...]:
         """Name the parts that differ, but not those that only follow from another."""

@@ -116,6 +116,11 @@ def script_of(run: Run) -> frozenset[str]:
     return frozenset([relative(script.path)] if script else [])
 
 
+def variables(run: Run) -> list[tuple[str, str]]:
+    """List the environment variables that a run's own code names, with their values."""
+    return _code.variables(_own_names(run.identity))
+
+
 def is_live(run: Run) -> bool:
     """Return whether a script or a cell has had the chance to change a run's code."""
     found = _code.modules(_own_names(run.identity))

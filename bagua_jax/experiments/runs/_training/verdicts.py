@@ -11,13 +11,12 @@ seed. A stopped run and a job then go on with a warning, or they might never fin
 import dataclasses
 import functools
 import os
-import sys
 
 import jax
 
 from bagua_jax._internal.jaxprs import digests
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import Run, _caches, _keywords, names
+from bagua_jax.experiments.config import Run, _caches, _code, names
 from bagua_jax.experiments.config._digests import Digests
 from bagua_jax.experiments.config.messages import describe_exception
 from bagua_jax.experiments.runs._files import folders, origin
@@ -138,9 +137,13 @@ class Present:
             return trace
         if _is_resized_by_the_user(self.run):
             trace = dataclasses.replace(trace, opaque=[*trace.opaque, "resized"])
-        if _keywords.is_in_python() and sources.script_of(self.run):
-            arguments = digests.of_values(sys.argv[1:])
-            trace = dataclasses.replace(trace, arguments=arguments)
+        if sources.script_of(self.run):
+            variables = sources.variables(self.run) if trace.opaque else []
+            trace = dataclasses.replace(
+                trace,
+                arguments=digests.of_values(_code.arguments()),
+                variables=digests.of_values(variables),
+            )
         turn = [*self._turns, _name_of(trace)].index(_name_of(trace))
         return dataclasses.replace(trace, turn=turn)
 
@@ -251,14 +254,12 @@ def _by_program(run: Run, now: Present, by_files: Verdict) -> Verdict:
         stored, key=lambda x: (not x.is_comparable(trace), bool(x.differences(trace)))
     )
     parts = then.differences(trace)
-    has_other_arguments = len({then.arguments, trace.arguments} - {""}) > 1
-    if has_other_arguments and (parts or trace.opaque) and not by_files.is_outdated:
-        return Verdict(is_outdated=True, event="the script's arguments changed")
+    if not by_files.is_outdated and (event := _other_call(run, then, trace)):
+        return Verdict(is_outdated=True, event=event)
     if parts and then.is_comparable(trace):
         if by_files.is_outdated or _is_another_run(run, then, trace, now):
             return Verdict(is_outdated=True, parts=parts, files=by_files.files)
-        is_lasting = slurm.job() or not (run.folder / folders.SUMMARY).exists()
-        if is_lasting and now.has_data_of(origin.read(run.folder)):  # but for rounding
+        if _must_go_on(run) and now.has_data_of(origin.read(run.folder)):  # rounding
             parts = then.differences(dataclasses.replace(trace, data=then.data))
         return Verdict(parts=parts)
     if trace.is_sampled and not all(map(sources.is_code, by_files.files)):
@@ -266,6 +267,25 @@ def _by_program(run: Run, now: Present, by_files: Verdict) -> Verdict:
     if parts or trace.opaque:
         return _without_proof(run, then, trace, now, by_files)
     return Verdict()
+
+
+def _must_go_on(run: Run) -> bool:
+    """Return whether a run or its job might never finish if doubts restarted it."""
+    return bool(slurm.job()) or not (run.folder / folders.SUMMARY).exists()
+
+
+def _other_call(run: Run, then: Trace, trace: Trace) -> str:
+    """Say how an unchanged script was called differently, if that may matter."""
+
+    def differ(*recorded: str) -> bool:
+        return len({*recorded} - {""}) > 1
+
+    may_differ = then.differences(trace) or trace.opaque
+    if may_differ and differ(then.arguments, trace.arguments):
+        return "the script's arguments changed"
+    if differ(then.variables, trace.variables) and not _must_go_on(run):
+        return "an environment variable of the script changed"
+    return ""
 
 
 def _is_another_run(run: Run, then: Trace, trace: Trace, now: Present) -> bool:

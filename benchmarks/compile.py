@@ -36,7 +36,9 @@ PAGE = HOME / "docs" / "algorithms.md"
 WORKERS = 8
 ADAM = survey.ADAM
 ROWS = {survey.label(row): row for row in survey.SURVEY}
-FEW, MORE = 4, 12  # two numbers of leaves; the difference gives the cost per leaf
+# Two numbers of leaves; the difference gives the cost per leaf. With fewer, XLA's
+# fusions and the method of top-k still change with the size of a bucket.
+FEW, MORE = 32, 44
 
 
 class Size(NamedTuple):

@@ -25,9 +25,8 @@ def test_the_cost_per_leaf_does_not_exceed_its_record(devices, benchmark, name):
 
     With a new kernel per leaf, compile time would grow faster than it does for Adam.
     Such a kernel for one of the two shapes counts 0.5. XLA's choice of fusions alone
-    counts 0.25 for ``cocktail_sgd``.
+    counts up to 0.33.
     """
     added, known = benchmark.growth(name), PAGE[name]["growth"]
     assert added["instructions"] <= 1.2 * known["instructions"]
-    slack = 0.25 if name.startswith("cocktail_sgd") else 0
-    assert added["kernels"] <= max(slack, known["kernels"])
+    assert added["kernels"] // 0.5 <= known["kernels"] // 0.5

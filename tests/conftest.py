@@ -98,6 +98,17 @@ def bounded_memory() -> None:
         _memory_limit = peak + 0.5e9
 
 
+@pytest.fixture(scope="module", autouse=True)
+def library_registry() -> Iterator[None]:
+    """Forget a file's own methods, because other files check the whole registry."""
+    from bagua_jax.algorithms import REGISTRY
+
+    before = set(REGISTRY)
+    yield
+    for name in REGISTRY.keys() - before:
+        del REGISTRY[name]
+
+
 @pytest.fixture(scope="session", autouse=True)
 def own_cache() -> Iterator[None]:
     """Hide the compilation cache from subprocesses, so they compile from scratch."""

@@ -12,7 +12,6 @@ import pytest
 
 from bagua_jax import experiments, network
 from bagua_jax._internal.extra_args import extra_args, starts_from_init
-from bagua_jax.entries import REGISTRY
 from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments._catalog import survey
 from bagua_jax.experiments._costs import search
@@ -56,8 +55,6 @@ def own_methods():
         importlib.import_module("phased_methods")
         yield
     del sys.modules["phased_methods"]
-    for name in [x for x in REGISTRY if x.startswith("phased_methods:")]:
-        del REGISTRY[name]
 
 
 def experiment(algorithm, **fields):

@@ -23,8 +23,9 @@
 #   make format     format the code, and fix what ruff can fix
 #   make clean      remove the environment and all build results
 #
-# A new environment gets python3 if that is suitable, or else another installed Python, also
-# of pyenv, asdf, mise or uv. PYTHON=python3.12 chooses one. VENV=FOLDER uses another environment.
+# A new environment gets the system's python3 if that is suitable, or else another installed
+# Python, also of pyenv, asdf, mise or uv. PYTHON=python3.12 chooses one. VENV=FOLDER uses
+# another environment.
 
 PYTHON ?= python3
 OTHER_PYTHONS := $(if $(filter python3,$(PYTHON)),$(addprefix python3.,14 13 12 11 15 16) python)
@@ -194,7 +195,8 @@ $(BIN)/pip:
 	"$$python" -m venv $(VENV)
 
 define install
-@echo 'Installing bagua_jax[$(1)] into $(VENV). The first time takes a few minutes.'
+@echo "Installing bagua_jax[$(1)] into $(VENV), with $$($(BIN)/python --version)." \
+    'The first time takes a few minutes.'
 $(BIN)/python -m pip install --quiet --editable '.[$(1)]'
 endef
 

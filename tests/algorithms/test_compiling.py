@@ -29,4 +29,4 @@ def test_the_cost_per_leaf_does_not_exceed_its_record(devices, benchmark, name):
     """
     added, known = benchmark.growth(name), PAGE[name]["growth"]
     assert added["instructions"] <= 1.2 * known["instructions"]
-    assert added["kernels"] // 0.5 <= known["kernels"] // 0.5
+    assert added["kernels"] <= known["kernels"]

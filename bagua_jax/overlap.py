@@ -90,7 +90,8 @@ class Chain:
             networks.
         earlier: like params: the sum of this worker's gradients of earlier
             micro-batches in this step, which is added before the exchange. Divide the
-            loss by the number of micro-batches.
+            loss by the number of micro-batches. :func:`bagua_jax.accumulate` cannot
+            replace this, because the chain would exchange with every micro-batch.
 
     Raises:
         ValueError: if params is not a mapping, if the state does not have the same
@@ -323,6 +324,10 @@ def scan(
     its own layer could not overlap with anything. So the gradient of layer k + 1 is
     carried to the iteration of layer k, which does not depend on it.
 
+    If the exchange of a layer takes longer than its backward pass, or if messages are
+    small, use blocks of layers: reshape the leaves to [L / 2, 2, ...], and scan the two
+    inside ``layer``.
+
     Args:
         layer: ``layer(params_k, x, *args)``, which returns a value like x. Values that
             it closes over also get gradients.
@@ -339,7 +344,8 @@ def scan(
             backward pass, as with ``jax.checkpoint``. With 0 a layer saves its usual
             residuals.
         earlier: like params: the sum of this worker's gradients of earlier
-            micro-batches in this step, as for :class:`Chain`.
+            micro-batches in this step, as for :class:`Chain`. Compute those gradients
+            with ordinary scans.
 
     Returns:
         The output of the last layer.

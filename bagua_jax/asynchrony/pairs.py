@@ -288,6 +288,21 @@ class PairGossip:
         An exchange sends the payload of the whole model once in each direction, both at
         the same time, and four short messages.
 
+    Notes:
+        A connection that has not proved the secret is closed after 5 s or 4,096 bytes.
+        The oldest one is also closed if there are more than 64, or to keep 64 file
+        descriptors free (or a quarter of the process's limit). At most 100 connections
+        are accepted per second, and the others wait in the kernel. ``strangers`` also
+        counts a worker with a wrong secret. If a save finds no free descriptor, it
+        waits up to 10 s.
+
+        Peers may have four connections per worker; one more closes the one that has
+        been silent for longest.
+
+        A message is a header of 48 bytes and raw arrays of known shapes. The header has
+        a fingerprint of the ``facts``, to which the command adds its config. Other
+        sizes, kinds and fingerprints are counted in ``refused``.
+
     References:
         Lian et al., `Asynchronous Decentralized Parallel Stochastic Gradient Descent`,
         2018 (AD-PSGD). The transaction, and compressed differences to a reference of

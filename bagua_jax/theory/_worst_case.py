@@ -103,6 +103,7 @@ def worst_case(
             and :math:`E\|C(v) - v\|^2 \le \omega \|v\|^2`, such as
             ``randk(q, mask="private")``. The default mask of ``randk`` is not covered.
             Both constants may be dicts by argument, as in ``omega={"up": 3}``.
+            One number alone holds for both in ``make(learning_rate, up, down)``.
         shared_optimum: whether to assume that all losses have the same minimizer.
         params: one worker's model, as a tree of float32 or float64 arrays or of
             ``jax.ShapeDtypeStruct``. The proof is then for this model. By default it
@@ -149,6 +150,13 @@ def worst_case(
           ``payload_bytes(x) / x.nbytes``.
 
     Notes:
+        A coin is one number of ``jax.random.bernoulli``, or one of
+        ``jax.random.uniform`` that is only compared with constants. For a fresh key,
+        fold the step's count into it, or split a key of the state. The coins of a step
+        may have eight outcomes, and each side needs a probability of at least 1e-4. A
+        method that stores a coin for a later step is refused. NumPy's random numbers
+        are treated as constants, as under ``jax.jit``.
+
         Each compression has its own error, unless it has the same vector and key as
         another one, as a server's compression has on all workers. Second gradients,
         from ``gradient_fn``, are part of the Lyapunov function.

@@ -43,6 +43,14 @@ def exchange_state(
     Pass it as ``state=`` to :func:`bagua_jax.value_and_grad` or
     :func:`bagua_jax.exchanged`, and save it with your checkpoints.
 
+    If ``state=`` is a dict of arrays, even an empty one, the new state is a third
+    result of the call. If you keep the state in Refs or variables, pass
+    ``state=refs or None``: an exchange without state then returns two results, too.
+
+    For complex parameters, wrap the algorithm in
+    ``optax.contrib.split_real_and_imaginary``. An exchange without state needs no
+    wrapper.
+
     Args:
         exchange: an algorithm that averages gradients, or a compressor.
         workers: the workers.

@@ -377,7 +377,9 @@ the optimizer included:
 - **Memory** is the temporary memory on CPUs, in copies of the parameters, if the state is donated
   (60 MiB in six buckets, {workers} workers). To see what fits on a GPU, use [`what-if`](choose.md#memory).
 - **Compile time** for 300 leaves, relative to `optax.adam` after `lax.pmean`; **flat** is the
-  same with `bagua_jax.flattened` (XLA for CPUs, AMD EPYC, 2 cores, December 2026).
+  same with `bagua_jax.flattened` (XLA for CPUs, AMD EPYC, 2 cores).
+
+`compressed_sgd`, `ef_sgd` and the `fed` rows were measured with jax 0.10.2. The others' version was not recorded.
 
 | algorithm | MB sent | share | messages | growth | memory | compile time | flat |
 |---|---:|---:|---:|---:|---:|---:|---:|

@@ -140,7 +140,8 @@ def stated(row: survey.Surveyed) -> Contract:
     """Return the tested contract with the same communication pattern as a row.
 
     The plan or the topology determines the pattern. If no contract has the plan and
-    topology of the row's example, the algorithm's first contract is used.
+    topology of the row's example, the algorithm's first contract is used. A name for a
+    setting, such as ``ef_sgd``, takes the first contract of its general algorithm.
     """
     parameters = inspect.signature(row.entry.factory).parameters
 
@@ -150,7 +151,9 @@ def stated(row: survey.Surveyed) -> Contract:
 
     sys.path.append(str(HOME / "tests"))
     rows = importlib.import_module("table").ROWS
-    contracts = [Contract(*r[1:]) for r in rows if r.algorithm == row.algorithm]
+    contracts = [Contract(*r[1:]) for r in rows if r.algorithm == row.oracle]
+    if row.oracle != row.algorithm:  # its plan is fixed, so it has no such argument
+        return contracts[0]
     alike = [c for c in contracts if routes(c.options) == routes(row.options)]
     return (alike or contracts)[0]
 

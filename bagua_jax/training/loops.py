@@ -449,8 +449,8 @@ def _shardings_at_home(
         new = NamedSharding(home, spec if pin == () else pin.spec)
         given = getattr(old, "sharding", None)
         if isinstance(given, NamedSharding) and given.mesh == home:
-            return given if given.is_equivalent_to(new, old.ndim) else new
-        return new if home.size > 1 else None
+            return given if given.is_equivalent_to(new, old.ndim) else None
+        return None  # JAX would not donate an array whose sharding seems to change
 
     def of_output(x):
         return None if x.ndim else NamedSharding(home, P())

@@ -53,10 +53,17 @@ def jit(
     if home is None:
         return general
     mesh = workers.mesh
-    programs: dict[Any, Any] = {}  # by the structure of the arguments
+    programs: dict[Any, Any] = {}  # by the structure and types of the arguments
 
     def retyping(*args):
         return step(*with_auto_axes(args, mesh))
+
+    def program_for(args: tuple, types: tuple) -> Any:
+        if any(t.memory_space == jax.memory.Space.Host for t in types):
+            return general  # its move between the meshes also loads offloaded arrays
+        results = jax.jit(retyping, **options).eval_shape(*args)
+        shardings = shardings_of(args[0], results)
+        return jax.jit(retyping, out_shardings=shardings, **options)
 
     def apply(method: str, args: tuple) -> Any:
         leaves, structure = jax.tree.flatten(args)
@@ -65,11 +72,9 @@ def jit(
         if (placed := meshes.moved(leaves, home)) is not leaves:
             args = structure.unflatten(placed)
         with jax.set_mesh(mesh):
-            if (program := programs.get(structure)) is None:
-                types = jax.jit(retyping, **options).eval_shape(*args)
-                shardings = shardings_of(args[0], types)
-                program = jax.jit(retyping, out_shardings=shardings, **options)
-                programs[structure] = program
+            types = tuple(map(jax.typeof, placed))
+            if (program := programs.get((structure, types))) is None:
+                program = programs[structure, types] = program_for(args, types)
             return getattr(program, method)(*args)
 
     def call(*args):

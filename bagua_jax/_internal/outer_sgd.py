@@ -50,7 +50,7 @@ def _changed(factory: Callable[..., Any], options: Mapping[str, Any]) -> set[str
         name
         for name in options.keys() & _REPLACED
         if not isinstance(options[name], jax.core.Tracer)
-        and options[name] != parameters[name].default
+        and options[name] not in (None, parameters[name].default)
     }
 
 
@@ -66,9 +66,8 @@ def _has(optimizer: Any, name: str, value: Any) -> bool:
     """
     if isinstance(optimizer, Mapping):
         return optimizer.get(name.removeprefix("outer_")) == value
-    if not isinstance(optimizer, optax.GradientTransformation) or isinstance(
-        value, jax.core.Tracer
-    ):
+    is_number = not (callable(value) or isinstance(value, jax.core.Tracer))
+    if not (is_number and isinstance(optimizer, optax.GradientTransformation)):
         return False
     factor = -value if name == "outer_learning_rate" else value
     return bool(effects.multiplies_by(optimizer, factor))

@@ -15,7 +15,7 @@ from jax.extend.core import Literal
 
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.in_optax import purity
-from bagua_jax._internal.jaxprs import kinds
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.jaxprs.rewriting import only_outputs
 
 # Operations that make an update larger or smaller, and those that lose its sign.
@@ -88,14 +88,21 @@ def multiplies_by(
     optimizer: optax.GradientTransformation, number: float
 ) -> bool | None:
     """Return whether an optimizer has this constant factor; ``None`` if unknown."""
-    if not all(map(purity.is_pure, optimizer)):
+    if not all(map(purity.is_pure, (optimizer.init, optimizer.update))):
         return None
     step = jax.make_jaxpr(lambda x: optimizer.update(x, optimizer.init(x), x))
     try:
         traced = step(np.ones((2, 2), np.float32))
     except Exception:  # it needs the real parameters, as with a mask
         return None
-    factors = [x for x in map(_factor, traced.jaxpr.eqns) if x is not None]
+    outer = traced.jaxpr.eqns
+    eqns = [*outer, *(inner for eqn in outer for inner in forms.equations_in(eqn))]
+    factors = [x for x in map(_factor, eqns) if x is not None]
+    if not any(x < 0 and x != -1 for x in factors):  # its rate gets the sign later
+        numbers = [_number(x) for eqn in eqns for x in eqn.invars]
+        factors += [-x for x in numbers if x is not None]
+        if any(np.ndim(x) == 0 for x in traced.consts):
+            return None
     return bool(np.isclose(factors, number, atol=0).any())
 
 

@@ -103,7 +103,9 @@ def test_each_value_on_the_axis_has_its_own_best_rate(ratios, compare, name):
 
 def test_a_target_must_be_reached_by_every_seed(ratios, compare):
     seen = compare(ratios, panel="ratio", until=3, legend={"a": "Top-k"})
-    assert seen.table[2] == "| Top-k | diverged | not reached | 2.50 ± 0.50 | - |"
+    assert (
+        seen.table[2] == "| Top-k | diverged | not reached | 2.50 ± 0.50 (0.4x) | - |"
+    )
     assert seen.legend == ["Top-k", "exact", "diverged", "not reached"]
 
 
@@ -304,6 +306,12 @@ def test_a_real_sweep_shows_its_field_and_the_bandwidth(lab, figures, compare):
         line = dict(lines[f"decentralized, {run.settings['algorithm.topology']}"])
         assert line[5e6] == pytest.approx(12 * (0.5 + step), rel=1e-9)
 
+    options = {"compute": 0.5, "network": "5mbit@2ms"}
+    bars = compare([run], panel="time:algorithm", **options).panel.patches
+    assert [bar.get_width() for bar in bars] == pytest.approx([0.5, step])
+    (bar,) = compare([run], panel="throughput:algorithm", **options).panel.patches
+    assert bar.get_width() == pytest.approx(4 * run.run.batch_size / (0.5 + step))
+
     # With stragglers, a worker of the ring waits only for its two neighbours.
     options = {"until": "end", "network": "1gbit", "against": "predicted"}
     random, none = (compare(runs, compute=x, **options).rows for x in ("1+5", 0))
@@ -354,3 +362,139 @@ def test_a_narrow_table_says_where_the_errors_of_costs_are(
     seen = compare(ratios)
     assert "writes their errors" in seen.out
     assert "writes their errors" not in seen.table[-1]
+
+
+@pytest.fixture
+def partitions(made):
+    losses = {("fedavg", 0.1): 4, ("fedavg", 1): 1, ("b", 0.1): 1, ("b", 1): 2}
+    return [
+        made(loss * rate, {"sharding": f"dirichlet({alpha})", RATE: rate}, label)
+        for (label, alpha), loss in losses.items()
+        for rate in (1, 2)
+    ]
+
+
+def last_points(figure):
+    return {
+        panel.get_title(): {x.get_label(): x.get_ydata()[-1] for x in panel.lines}
+        for panel in figure.axes
+    }
+
+
+def test_each_value_gets_a_panel_with_the_same_colors_and_limits(partitions, compare):
+    seen = compare(partitions[2:], panel="steps/alpha")
+    assert last_points(seen.panel.figure) == {
+        "sharding alpha 0.1": {"b": 1},
+        "sharding alpha 1": {"fedavg": 1, "b": 2},
+    }
+    left, right = seen.panel.figure.axes
+    assert left.lines[0].get_color() == right.lines[1].get_color()
+    assert left.get_ylim() == right.get_ylim() and sorted(seen.legend) == [
+        "b",
+        "fedavg",
+    ]
+
+
+def test_a_baseline_is_in_every_panel_but_iid_has_its_own(
+    made, ratios, partitions, compare
+):
+    panels = last_points(compare(ratios, panel="lr/ratio").panel.figure)
+    assert [lines["exact"] for lines in panels.values()] == [0.5] * 3
+    runs = [*partitions, made(7, {"sharding": "iid", RATE: 1}, "b")]
+    panels = last_points(compare(runs, panel="steps/alpha").panel.figure)
+    assert panels["sharding: iid"] == {"b": 7}
+
+
+def test_each_algorithm_or_task_gets_a_panel(made, partitions, compare):
+    seen = compare(partitions, panel="steps/algorithm", by=["lr", "alpha=1"])
+    assert last_points(seen.panel.figure) == {
+        "fedavg": {"learning rate 1": 1, "learning rate 2": 2},
+        "b": {"learning rate 1": 2, "learning rate 2": 4},
+    }
+    runs = [made(1, {"task": "digits"}), made(90, {"task": "libsvm"})]
+    figure = compare(runs, panel="steps/task").panel.figure
+    assert last_points(figure) == {"digits": {"a": 1}, "libsvm": {"a": 90}}
+    assert figure.axes[0].get_ylim()[1] < 5
+
+
+@pytest.mark.parametrize("by", ["ratio=0.5", "ratio=5e-1", "compressor=topk( .50)"])
+def test_a_value_keeps_its_runs_and_the_baselines(ratios, compare, by):
+    assert compare(ratios, by=by, panel="steps").kept == ratios[6:]
+
+
+def test_chosen_algorithms_keep_their_order_as_bars(partitions, compare):
+    seen = compare(
+        partitions, by=["algorithm=b,fedavg", "alpha=0.1"], panel="algorithm"
+    )
+    assert [x.get_text() for x in seen.panel.get_yticklabels()] == ["b", "fedavg"]
+    assert [bar.get_width() for bar in seen.panel.patches] == [1, 4]
+
+
+def test_each_column_has_its_best_in_bold_and_its_own_gains(
+    partitions, compare, tmp_path
+):
+    options = {"by": "alpha", "until": 4, "panel": "steps"}
+    seen = compare(partitions, **options)
+    assert seen.table[2:4] == [
+        "| fedavg | 4 (1x) | **1 (1x)** |",
+        "| b | **1 (4x)** | 2 (0.5x) |",
+    ]
+    assert [row["gain"] for row in seen.rows] == ["1", "1", "4", "0.5"]
+    experiments.compare(partitions, **options, table=tmp_path / "t.tex")
+    assert r"b & \textbf{\boldmath 1 (4x)} & 2" in (tmp_path / "t.tex").read_text()
+
+
+def test_a_speedup_is_over_the_fewest_workers_of_each_line(made, compare):
+    losses = {("a", 1): 4, ("a", 8): 1, ("b", 1): 3, ("b", 8): 2, ("c", 8): 1}
+    runs = [made(loss, {"workers": n}, label) for (label, n), loss in losses.items()]
+    seen = compare(runs, panel="speedup:workers", until=4)
+    assert [seen.lines[x][-1] for x in ("a", "b", "linear")] == [
+        [8, 4],
+        [8, 1.5],
+        [8, 8],
+    ]
+    assert seen.table[4] == "| c | - | no reference |"
+
+
+def test_errors_may_be_standard_deviations(made, compare):
+    runs = [made(loss, {}, seed=loss) for loss in (1, 3, 5)]
+    seen = compare(runs, metric="loss:sd", panel="steps")
+    assert seen.rows[0]["standard deviation of final loss"] == "2"
+    assert "3.0 ± 2.0" in seen.table[2] and "standard error" not in seen.out
+    band = seen.panel.collections[0].get_paths()[0].vertices
+    assert {*band[band[:, 0] == 4, 1]} == {1, 5}
+
+
+@pytest.mark.parametrize("whole", [1, 100])
+def test_the_error_and_the_best_value_follow_from_the_accuracy(made, compare, whole):
+    run = made(1, {})
+    for record, share in zip([*run.metrics, run.summary], [1, 3, 2, 2, 2], strict=True):
+        record["eval/accuracy"] = whole * share / 4
+    for metric, quarters in {
+        "error": [3, 1, 2, 2],
+        "best_accuracy": [1, 3, 3, 3],
+    }.items():
+        seen = compare([run], metric=metric, panel="steps")
+        assert [4 * y / whole for _, y in seen.lines["a"]] == quarters
+        assert 4 * float(seen.rows[0][f"final {metric}"]) / whole == quarters[-1]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"by": "ratio=0.2"}, "Valid: 0.01, 0.1, 0.5"),
+        ({"by": "algorithm=exakt"}, "did you mean 'exact'"),
+        ({"panel": "ratio/ratio"}, "two different fields"),
+        ({"panel": "loss:ratio"}, "chooses other results"),
+        ({"panel": "time:steps"}, "one number for each run"),
+        ({"panel": "time:ratio"}, "is predicted"),
+        ({"panel": "speedup:ratio"}, "needs a target"),
+        ({"panel": "steps/ratio", "every": True}, "in one panel"),
+        ({"panel": "algorithm", "yscale": "log"}, "bars are horizontal"),
+    ],
+)
+def test_panels_and_values_that_cannot_be_shown_are_refused(
+    ratios, compare, options, message
+):
+    with pytest.raises(ConfigError, match=message):
+        compare(ratios, **options)

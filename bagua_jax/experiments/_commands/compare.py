@@ -1,5 +1,6 @@
 """``bagua-jax compare``: compare finished runs in a table and a figure."""
 
+import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -30,8 +31,11 @@ def execute(
     The figure goes into the folder, unless the command names its file.
     """
     from bagua_jax.experiments._commands import comparing
+    from bagua_jax.experiments._reports import selection
 
-    tasks = comparing.by_task(command, found)
+    selected, by = selection.select(found, command.by)
+    command = dataclasses.replace(command, by=by)
+    tasks = comparing.by_task(command, selected)
     comparisons = [comparing.Comparison(command, *task) for task in tasks.items()]
     if command.layout.legend:
         names = (name for comparison in comparisons for name in comparison.names)
@@ -45,7 +49,7 @@ def execute(
             for own in map(Path.expanduser, (path, *command.table))
         )
         comparison.tabulate(tables)
-        comparison.show(figure)
+        comparison.figure.show(figure)
     # These are copies with further or scaled numbers, which share the settings.
     kept = {id(run.settings) for each in comparisons for run in each.runs}
     return [run for run in found if id(run.settings) in kept]

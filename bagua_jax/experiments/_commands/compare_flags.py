@@ -54,7 +54,9 @@ class CompareCommand:
             metric. accuracy_worker_mean is the mean over the workers' own models.
             Every recorded number works, such as training_loss, consensus or
             bytes_per_worker. The last two rank runs only with --better or --until, and
-            a name from an algorithm's client.record also with --best.
+            a name from an algorithm's client.record also with --best. perplexity, error
+            and best_accuracy are derived. accuracy:sd shows standard deviations over
+            seeds, in place of standard errors.
         until: Show the cost of reaching this value of the metric, instead of the best
             value that all runs reached. `end` shows the totals and their gains.
         figure: File for the figure: PNG, SVG or PDF. By default compare.png in the
@@ -73,14 +75,18 @@ class CompareCommand:
             cost on the first axis of --against; other swept fields get lines, unless
             --by or --best is given. `bandwidth` and `latency` show predicted seconds.
             Two fields, such as ratio,learning_rate, give a heat map for each algorithm.
-        width: Width of the panel in inches.
+            `algorithm` gives bars, and rounds/sharding a panel for each sharding.
+            speedup:workers shows the gain in the cost to --until. time:algorithm and
+            throughput:workers show predicted seconds per step and samples per second.
+        width: Width of a panel in inches.
         layout: Scales, limits and labels of the figure.
         better: Which values of the metric are better. By default its name decides.
         by: Fields such as topology or ratio. Each value gets its own line and its own
             best learning rate; other arguments are tuned too. A .tex or .md table then
             has methods as rows, and the values of the first field as columns. With
             `algorithm` it has each row's gain over gradient_allreduce or fedavg, or
-            else over the first algorithm.
+            else over the first algorithm. ratio=0.1 and algorithm=fedavg,scaffold keep
+            only these values, and baselines without the field.
     """
 
     runs: Annotated[

@@ -4,14 +4,15 @@ import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
-from bagua_jax.experiments._commands import base
+from bagua_jax.experiments._commands import base, compare_axes
+from bagua_jax.experiments._commands.compare_axes import TRAINING, Panel
+from bagua_jax.experiments._commands.compare_figure import Figure
 from bagua_jax.experiments._commands.compare_flags import CompareCommand
 from bagua_jax.experiments._reports import (
-    aligned,
     clock,
     costs,
     direction,
-    effect_figures,
+    effect_tables,
     effects,
     export,
     metrics,
@@ -21,8 +22,7 @@ from bagua_jax.experiments._reports import (
     traffic,
 )
 from bagua_jax.experiments._reports.curves import have_own_models
-from bagua_jax.experiments._reports.grid import Grid, is_within
-from bagua_jax.experiments._reports.heat_maps import HeatMaps
+from bagua_jax.experiments._reports.grid import ALGORITHM, Grid, is_within
 from bagua_jax.experiments._reports.result_tables import Sheet
 from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments.config import _flags
@@ -31,8 +31,7 @@ from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import ShiftedExponential
 
-_ALGORITHM = "algorithm"  # --by then asks for rows with gains, and not for columns
-_TRAINING = "training:"
+_DEVIATION = ":sd"  # after the name of --metric
 _USUAL_NETWORK = "10gbit"  # of a panel of the bandwidth or the latency
 
 
@@ -41,7 +40,8 @@ def by_task(
 ) -> dict[str, list[Finished]]:
     """Split runs by task, unless the command shows the task or an argument of it."""
     tasks = seeds.by_task(runs)
-    asked = {*command.by, *command.panel.removeprefix(_TRAINING).split(",")}
+    panel = Panel.read(command.panel)
+    asked = {*command.by, panel.axis, panel.second, panel.facet}
     asked -= {"", *costs.AXES}
     if len(tasks) > 1 and asked:
         grid = Grid(seeds.grouped(runs))
@@ -60,58 +60,69 @@ class Comparison:
     def __init__(self, command: CompareCommand, task: str, runs: Sequence[Finished]):
         has_totals = command.until == "end"
         self._until = None if isinstance(command.until, str) else command.until
-        self._is_by_algorithm = _ALGORITHM in command.by
+        self._is_by_algorithm = ALGORITHM in command.by
         self._has_gains = has_totals or self._is_by_algorithm
         self._is_best = command.best or self._is_by_algorithm
         self._command = command
-        self._panel = command.panel.removeprefix(_TRAINING)
-        self._has_curves = self._panel in ("", *costs.AXES)
-        self._is_of_training = command.panel.startswith(_TRAINING)
+        self._panel = Panel.read(command.panel)
         self._title = seeds.experiments_of(runs)
         if task != self._title:
             self._title += f" (task {task})"
 
-        is_final_loss = self._is_of_training and not self._has_curves
-        if is_final_loss and command.metric:
+        name = command.metric.removesuffix(_DEVIATION)
+        is_final_loss = self._panel.result == TRAINING and not self._panel.has_curves
+        if is_final_loss and name:
             raise ConfigError(
                 f"--metric: {quote(command.panel)} already chooses the training loss. "
-                f"For another metric, the panel is {quote(self._panel)}."
+                f"For another metric, the panel is {quote(self._panel.axis)}."
             )
-        name = metrics.TRAINING_LOSS if is_final_loss else command.metric
-        metric = metrics.find(runs, name)
+        name = metrics.TRAINING_LOSS if is_final_loss else name
+        metric = metrics.find(runs, name, command.better)
         if lacking := {x.label for x in runs} - {x.label for x in metric.runs}:
             base.console().print(f"{', '.join(sorted(lacking))} did not record {name}.")
         settings = costs.align(
             self._placed(metric.runs), command.network, self._compute
         )
-        self._axes = _choose_axes(command, settings)
+        self._axes = compare_axes.choose(command, settings)
         self._table = Standings.of(
             settings,
             direction.stated(metric.key, command.better),
             until=self._until,
             has_totals=has_totals,
+            has_deviations=command.metric.endswith(_DEVIATION),
             cost=next(axis for axis in self._axes.drawn if axis in self._axes.known),
             tuned_by="" if self._is_goal(metric) else metrics.find(runs, "").key,
         )
         by = (
             self._table.grid.find(word, "--by")
             for word in command.by
-            if word != _ALGORITHM
+            if word != ALGORITHM
         )
         self._table = self._table.showing(*by)
-        self._panel, _, upwards = self._panel.partition(",")
-        self._second = upwards and self._table.grid.find(upwards.strip(), "--panel")
+        second = self._panel.second
+        self._second = second and self._table.grid.find(second, "--panel")
+        self._facet = self._find_facet()
+        if self._facet not in ("", ALGORITHM):
+            self._table = self._table.showing(self._facet)
+        if self._facet and self._panel.has_curves and self._finds_lines:
+            self._table = effects.with_lines(self._table, self._facet)
         self._effect = self._find_effect()
-        self._maps = None
-        if self._effect and self._second:
-            self._maps = HeatMaps(self._effect, self._second)
         if self._effect:
             self._table = self._effect.table
 
-        kept = self._table.best if self._is_best else set()
+        kept = self._table.best if self._is_best or self._facet else set()
         if self._effect:
             kept = {*self._effect.points.index}
         self._kept = self._table.only(kept) if kept else self._table
+        self.figure = Figure(
+            command,
+            self._table,
+            self._kept,
+            effect=None if self._panel.has_curves else self._effect,
+            split_by=self._second or self._facet,
+            against=self._axes.drawn,
+            title=self._title,
+        )
 
     def _placed(self, runs: Sequence[Finished]) -> list[Finished]:
         """Put the runs on the stated nodes, and scale their messages."""
@@ -142,43 +153,77 @@ class Comparison:
             return True
         return command.best and metric.recorded.startswith("method/")
 
+    @property
+    def _finds_lines(self) -> bool:
+        """Whether swept fields get lines unasked."""
+        return not (self._command.by or self._command.best)
+
+    def _find_facet(self) -> str:
+        """Return the field whose values get a panel each, if there is one."""
+        word = self._panel.facet
+        if word in ("", ALGORITHM):
+            return word
+        grid = self._table.grid
+        field = grid.find(word, "--panel")
+        call = field.rpartition(".")[0]
+        if call == "sharding" and not grid.covers(field, call):
+            return call  # iid has no alpha, but is no baseline for other partitions
+        return field
+
     def _find_effect(self) -> effects.Effect | None:
         """Return the results by the field of --panel, or else by the first of --by."""
-        command, table = self._command, self._table
+        command, table, panel = self._command, self._table, self._panel
+        if command.every and (panel.facet or not panel.has_curves):
+            raise ConfigError(
+                "--every: is for curves in one panel, and each line or point of "
+                f"{command.panel} has one setting. For more lines, give --by a field "
+                "such as learning_rate."
+            )
         cost = "" if command.until is None else table.cost
-        if self._has_curves:
+        if panel.has_curves:
             if self._is_by_algorithm or not table.by:
                 return None
             return effects.of_field(table, table.by[0], cost)
-        if command.every:
-            raise ConfigError(
-                f"--every: is for curves, and each point of {self._panel} has one "
-                "setting. For more lines, give --by a field such as learning_rate."
-            )
-        finds_lines = not (command.by or command.best)
-        if self._panel in effects.OF_NETWORK and not self._second:
-            if not any(map(traffic.sent, table.runs)):
-                raise ConfigError(
-                    f"--panel: {self._panel} needs the messages of a run, and none of "
-                    "these has counted them. Use --panel steps."
-                )
-            return effects.of_network(
-                table.with_subjects() if finds_lines else table,
-                self._panel,
-                command.network or _USUAL_NETWORK,
-                self._compute,
-                command.layout.xlim,
-            )
-        axes = ", ".join([*self._axes.known, *effects.OF_NETWORK])
-        others = "" if self._second else f" Other axes: {axes}."
-        field = table.grid.find(self._panel, "--panel", others)
-        if command.against is not CompareCommand.against:  # the flag is given
+        if panel.result in costs.PACES:
+            cost = panel.result
+        elif command.against is not CompareCommand.against:  # the flag is given
             cost = table.cost
+        effect = self._on_axis(cost)
+        if effect.field and effect.field == self._facet:
+            raise ConfigError(
+                f"--panel: needs two different fields; got {quote(command.panel)}."
+            )
+        if panel.result == effects.SPEEDUP:
+            return effect.as_gains()
+        if effect.field and effect.cost in ("predicted", "time"):
+            return effect.with_compute(self._compute.asynchronous)
+        return effect
+
+    def _on_axis(self, cost: str) -> effects.Effect:
+        command, table, axis = self._command, self._table, self._panel.axis
         if self._second:
-            table = table.showing(self._second)
-        elif finds_lines:
-            table = effects.with_lines(table, field)
-        return effects.of_field(table, field, cost)
+            field = table.grid.find(axis, "--panel")
+            return effects.of_field(table.showing(self._second), field, cost)
+        if axis not in (ALGORITHM, *effects.OF_NETWORK):
+            others = ", ".join([*self._axes.known, *effects.OF_NETWORK, ALGORITHM])
+            field = table.grid.find(axis, "--panel", f" Other axes: {others}.")
+            if self._finds_lines:
+                table = effects.with_lines(table, field)
+            return effects.of_field(table, field, cost)
+        if self._finds_lines:
+            table = table.with_subjects()
+        if axis == ALGORITHM:
+            return effects.of_algorithms(table, cost)
+        if not any(map(traffic.sent, table.runs)):
+            raise ConfigError(
+                f"--panel: {axis} needs the messages of a run, and none of these has "
+                "counted them. Use --panel steps."
+            )
+        network = command.network or _USUAL_NETWORK
+        cost = cost if cost in costs.PACES else "predicted"
+        return effects.of_network(
+            table, axis, network, self._compute, command.layout.xlim, cost
+        )
 
     @property
     def runs(self) -> list[Finished]:
@@ -191,7 +236,7 @@ class Comparison:
         groups = self._table.groups
         spelled = (seeds.in_legend(name, runs[0]) for name, runs in groups.items())
         lines = self._effect.lines if self._effect else ()
-        return [*groups, *spelled, *self._table.rivals, *lines]
+        return [*groups, *spelled, *self._table.rivals, *lines, *self.figure.titles]
 
     # --- tables ---
 
@@ -223,17 +268,19 @@ class Comparison:
         if effect is None:
             printed, written = self._rows(is_wide)
             return [printed], written
-        paper = result_tables.of_effect(effect, self._command.layout.renamed)
-        if effect.cost == "predicted":
+        paper = effect_tables.sheet(effect, self._command.layout.renamed)
+        if effect.cost in ("predicted", *costs.PACES):
             network = self._command.network if effect.field else f"each {effect.title}"
             paper.notes.extend(self._prediction_notes(network))
         if not effect.field:
             return [paper], paper
         printed, written = self._rows(is_wide)
-        records = paper.records
-        if not effect.cost or self._command.until is not None:
-            records = written.records  # these have the same numbers, and more
-        paper = dataclasses.replace(paper, records=records)
+        if not effect.cost:
+            paper = dataclasses.replace(paper, records=written.records)
+        elif self._command.until is not None:  # these have the other costs too
+            rows = {record["run"]: record for record in written.records}
+            records = [rows[record["run"]] | record for record in paper.records]
+            paper = dataclasses.replace(paper, records=records)
         if not self._table.tuned:  # the rows would only repeat these numbers
             return [paper], paper
         if self._command.until is None:  # costs to a target that nobody set are noise
@@ -278,7 +325,8 @@ class Comparison:
         if self._compute.scale:
             caption += (
                 " Compute times are random, and workers wait for their senders in the "
-                "step that sends, so staleness hides no slow worker."
+                "step that sends, so staleness hides no slow worker. For workers that "
+                "do not wait, use bagua_jax.virtual or `bagua-jax async`."
             )
         return [rounds.worded(caption, self.runs), *self._server_notes()]
 
@@ -311,63 +359,9 @@ class Comparison:
         is_loss = table.metric == f"eval/{metrics.TRAINING_LOSS}"
         if is_loss and have_own_models(self.runs):
             notes.append(result_tables.OWN_LOSS)
-        if self._is_best and not self._effect:
+        if (self._is_best or self._facet) and not self._effect:
             notes += _choices(table)
         return notes + table.edges()
-
-    # --- the figure ---
-
-    def show(self, path: Path) -> None:
-        """Write the figure."""
-        console = base.console()
-        if self._has_curves and len(self._curves()) < len(self._kept.settings):
-            console.print(
-                "Drawing the best settings (--every draws all) ...", style="dim"
-            )
-        self._draw(path)
-        console.print(f"written: {path}", soft_wrap=True)
-        self._command._show(path, self._draw)
-
-    def _curves(self) -> list[costs.Aligned]:
-        command, table = self._command, self._table
-        if command.every and not command.best:
-            return [*table.settings.values()]
-        if self._kept is table:
-            return table.drawn()
-        # In this order a line keeps its color, whichever learning rate is its best.
-        names = (name for names in table.rivals.values() for name in names)
-        settings = [table.settings[x] for x in names if x in self._kept.settings]
-        if not command.panel:
-            return settings
-        # The table has the tuned fields. They stay if a label has values, such as
-        # fedprox-0.1, which may not be the tuned ones.
-        return [
-            x
-            if _has_values_in_label(x.runs[0])
-            else x._replace(name=table.contenders[x.name])
-            for x in settings
-        ]
-
-    def _draw(self, path: Path) -> None:
-        command, metric = self._command, self._table.metric
-        network, width, layout = command.network, command.width, command.layout
-        if self._maps:
-            self._maps.draw(path, width, layout)
-            return
-        if self._effect and not self._has_curves:
-            effect_figures.draw_panel(self._effect, path, width, layout)
-            return
-        curves = self._curves()
-        if self._panel:
-            key = "train/loss" if self._is_of_training else metric
-            aligned.draw_panel(curves, key, self._panel, path, network, width, layout)
-        else:
-            axes = self._axes.drawn
-            aligned.draw(curves, metric, axes, path, network, self._title, layout)
-
-
-def _has_values_in_label(run: Finished) -> bool:
-    return run.label.startswith(f"{run.settings.get('algorithm.name')}-")
 
 
 def _choices(table: Standings) -> list[str]:
@@ -388,49 +382,3 @@ def _choices(table: Standings) -> list[str]:
     if table.chosen and (lost := table.rivals.keys() - table.chosen.keys()):
         notes.append(f"Every setting diverged: {'; '.join(sorted(lost))}.")
     return notes
-
-
-@dataclasses.dataclass(frozen=True)
-class _Axes:
-    """The costs by which the runs of one task are compared."""
-
-    drawn: Sequence[str]  # the horizontal axes of the figure
-    known: Sequence[str]  # those that the runs have
-    usual: Sequence[str]  # bytes; or uplink and downlink, if there is a server
-    links: Sequence[str]  # further columns of the table
-    notes: Sequence[str]  # why some runs lack one of these columns
-
-
-def _choose_axes(command: CompareCommand, settings: Sequence[costs.Aligned]) -> _Axes:
-    """Read --against and --panel, and refuse axes that the runs do not have."""
-    runs = [run for setting in settings for run in setting.runs]
-    known = costs.known_axes(settings)
-    axis = command.panel.removeprefix(_TRAINING)
-    usual, against = traffic.usual_costs(runs), command.against
-    if against is CompareCommand.against:  # the flag is not given
-        in_rounds = "rounds" in known and rounds.are_counted(runs)
-        against = ("rounds" if in_rounds else "steps", *usual, "seconds", "predicted")
-        if axis and "predicted" in known:  # a panel of a field shows only the first
-            against = ("predicted", *against[:-1])
-    axes = [axis] if axis in costs.AXES else [*against]
-    links = [cost for cost in traffic.COUNTS if cost in (*against, *usual, axis)]
-    unknown_links = dict.fromkeys(
-        f"The {cost} of {run.label} {'are' if cost == 'rounds' else 'is'} unknown: "
-        f"{traffic.why_unknown(run, cost)}"
-        for cost in links
-        for run in runs
-        if not traffic.count(run, cost)
-    )
-    if unknown_links and not {*axes} & {*known}:
-        raise ConfigError(next(iter(unknown_links)))
-    if not {*against} & {*known}:
-        raise ConfigError(
-            f"--against: must be among {', '.join(known)} for these runs; got "
-            f"{', '.join(command.against) or 'nothing'}. `predicted` needs --network."
-        )
-    if axis in costs.AXES and axis not in known:
-        raise ConfigError(
-            f"--panel: must be AXIS or training:AXIS, with one of {', '.join(known)}; "
-            f"got {quote(command.panel)}. `predicted` needs --network."
-        )
-    return _Axes(axes, known, usual, links, [*unknown_links])

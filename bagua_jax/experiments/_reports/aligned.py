@@ -1,7 +1,8 @@
 """Draw the curves of finished runs against their costs."""
 
+import dataclasses
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +47,25 @@ _LOSS = "train/loss"
 _RECORDED = "recorded"  # identifies the faint lines
 
 
+@dataclasses.dataclass(frozen=True)
+class Style:
+    """How curves look.
+
+    Attributes:
+        look: maps the position and the color of a line to matplotlib's options.
+        has_deviations: whether bands are standard deviations, and not standard errors.
+        colors: by line, in the order of all panels; by default those of one panel.
+    """
+
+    look: Callable[[int, str], dict[str, Any]] = line_style
+    has_deviations: bool = False
+    colors: Mapping[str, str] | None = None
+
+
+ON_SCREEN = Style()
+ON_PAPER = Style(figures.look_on_paper)
+
+
 def table(
     aligned: Sequence[Aligned],
     metric: str,
@@ -67,6 +87,7 @@ def draw(
     between: str = "",
     title: str = "",
     layout: Layout = _DEFAULT,
+    style: Style = ON_SCREEN,
 ) -> None:
     """Plot training loss and metric of all runs against some axes.
 
@@ -78,6 +99,7 @@ def draw(
         between: the network for predicted seconds.
         title: title above the figure.
         layout: for the metric's row, and for all horizontal axes.
+        style: of the curves.
     """
     shown = [axis for axis in against if axis in known_axes(aligned)]
     with styled():
@@ -87,7 +109,7 @@ def draw(
         )
         for row, key in zip(panels, (_LOSS, metric), strict=True):
             for panel, axis in zip(row, shown, strict=True):
-                _plot(panel, aligned, key, axis, layout)
+                _plot(panel, aligned, key, axis, layout, style)
             _label_metric(row[0], aligned, key, layout if key == metric else _DEFAULT)
         for panel, axis in zip(panels[1], shown, strict=True):
             _label_axis(panel, aligned, axis, between, layout)
@@ -107,6 +129,7 @@ def draw_panel(
     between: str = "",
     width: float = 3.25,
     layout: Layout = _DEFAULT,
+    style: Style = ON_PAPER,
 ) -> None:
     """Plot one metric against one axis, without a title, for a column of a paper.
 
@@ -118,9 +141,10 @@ def draw_panel(
         between: the network for predicted seconds.
         width: in inches. At this width the text has 7 and 8 points.
         layout: scales, limits and labels.
+        style: of the curves.
     """
-    with figures.paper_panel(path, width) as panel:
-        plot(panel, aligned, metric, axis, between, layout, figures.look_on_paper)
+    with figures.paper_panels(path, width) as (panel,):
+        plot(panel, aligned, metric, axis, between, layout, style)
 
 
 def plot(
@@ -130,10 +154,10 @@ def plot(
     axis: str,
     between: str = "",
     layout: Layout = _DEFAULT,
-    look: Callable[[int, str], dict[str, Any]] = line_style,
+    style: Style = ON_SCREEN,
 ) -> None:
     """Fill and label a panel; the arguments are as in :func:`draw_panel`."""
-    _plot(panel, aligned, metric, axis, layout, look)
+    _plot(panel, aligned, metric, axis, layout, style)
     _label_metric(panel, aligned, metric, layout)
     _label_axis(panel, aligned, axis, between, layout)
 
@@ -148,12 +172,12 @@ def _plot(
     key: str,
     axis: str,
     layout: Layout,
-    look: Callable[[int, str], dict[str, Any]] = line_style,
+    style: Style = ON_SCREEN,
 ) -> None:
     """Plot the settings that have this metric and axis, each as a mean over seeds."""
-    color = colors.of_settings({setting.name: setting.runs for setting in aligned})
+    color = style.colors or colors.of_settings({x.name: x.runs for x in aligned})
     labels = [setting.runs[0].label for setting in aligned]
-    for i, (setting, label) in enumerate(zip(aligned, labels, strict=True)):
+    for setting, label in zip(aligned, labels, strict=True):
         if not all(len(costs.curve(run, key)[0]) for run in setting.runs):
             continue  # curves from other programs may have no training loss
         if not all(axis in axes for axes in setting.axes):
@@ -164,10 +188,19 @@ def _plot(
         values = recorded
         if key == _LOSS:
             values = np.apply_along_axis(trailing_median, 1, recorded)
-        name = _legend(setting, layout, is_alone=labels.count(label) == 1)
+        is_alone = labels.count(label) == 1 and not style.colors
+        name = _legend(setting, layout, is_alone)
         if not recorded.any():  # a logarithmic axis hides it
             name += " (0 in all records)"
-        band(panel, at[kept], values[:, kept], look(i, color[setting.name]), name)
+        look = style.look([*color].index(setting.name), color[setting.name])
+        band(
+            panel,
+            at[kept],
+            values[:, kept],
+            look,
+            name,
+            has_deviations=style.has_deviations,
+        )
         if not np.array_equal(values, recorded):
             faint = {"color": color[setting.name], "alpha": 0.3, "linewidth": 0.5}
             mean = recorded.mean(0)

@@ -36,7 +36,12 @@ AXES = {
 }
 """Axes on which runs can be compared. Uplink and downlink are in bits."""
 USUAL_AXES = tuple(axis for axis in AXES if axis not in traffic.COUNTS)
-UNITS = {"bytes": "B", "seconds": "s", "predicted": "s"}
+PACES = {
+    "time": "predicted seconds per step",
+    "throughput": "predicted samples per second",
+}
+"""Means over a whole run. The samples are those of all workers."""
+UNITS = {"bytes": "B", "seconds": "s", "predicted": "s", "time": "s"}
 UNITS |= dict.fromkeys(traffic.LINKS, "bit")
 
 
@@ -100,6 +105,21 @@ def after(setting: Aligned, axis: str, steps: Sequence[float]) -> list[float]:
         return []
     pairs = zip(setting.axes, steps, strict=True)
     return [float(axes[axis](np.array([step], float))[0]) for axes, step in pairs]
+
+
+def pace(setting: Aligned, kind: str) -> list[float]:
+    """Return one of :data:`PACES` for each seed; empty if it is unknown."""
+    steps = [run.summary["steps"] for run in setting.runs]
+    totals = after(setting, "predicted", steps)
+    if not totals:
+        return []
+    seconds = np.divide(totals, steps)
+    if kind == "time":
+        return seconds.tolist()
+    run = setting.runs[0].run
+    if isinstance(run.batch_size, str) or run.local_epochs or not seconds.all():
+        return []
+    return (run.taking * run.batch_size * run.accumulate / seconds).tolist()
 
 
 def headers(runs: Sequence[Finished]) -> dict[str, str]:

@@ -11,7 +11,7 @@ _HIGHER = re.compile(
 )
 _SHORTFALL = re.compile(r"\b(loss|err|errors?|gap|drop)\b")
 _LOWER = re.compile(r"\b(dist|distance|neg|negative|minus)\b")
-_OBVIOUS = "accuracy", "loss", "training_loss"
+_OBVIOUS = "accuracy", "best_accuracy", "loss", "training_loss", "error", "perplexity"
 
 
 class _Stated(str):

@@ -2,12 +2,11 @@
 
 import textwrap
 from collections.abc import Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from bagua_jax.experiments._reports import colors, costs, direction, figures
+from bagua_jax.experiments._reports import colors, costs, figures
 from bagua_jax.experiments._reports.effects import Effect
 from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments._reports.standings import DIVERGED, MISSED
@@ -21,13 +20,12 @@ _MARK_HEIGHT = 0.045  # of a row of marks, as a share of the panel
 _TICK_LETTERS = 44  # that fit side by side below a panel
 
 
-def draw_panel(effect: Effect, path: Path, width: float, layout: Layout) -> None:
-    """Write one panel for a column of a paper; ``width`` is in inches."""
-    with figures.paper_panel(path, width) as panel:
-        plot(panel, effect, layout)
-
-
-def plot(panel: Any, effect: Effect, layout: Layout = _DEFAULT) -> None:
+def plot(
+    panel: Any,
+    effect: Effect,
+    layout: Layout = _DEFAULT,
+    color: Mapping[str, str] | None = None,
+) -> None:
     """Plot each line with its standard errors, and mark the points without a result."""
     scale = effect.scale
     if effect.numbers and layout.xscale != "auto":
@@ -36,17 +34,19 @@ def plot(panel: Any, effect: Effect, layout: Layout = _DEFAULT) -> None:
         scale = "linear"
     if scale == "log" and effect.numbers[0] <= 0:
         scale = "point"  # a logarithm would hide this value
-    color = colors.of_lines(effect.labels, effect.table.runs)
+    color = color or colors.of_lines(effect.labels, effect.table.runs)
     sloped = [line for line, rows in effect.lines.items() if any(rows["x"].notna())]
     failed = {}
-    for index, (line, rows) in enumerate(effect.lines.items()):
+    for line, rows in effect.lines.items():
         name = figures.legend_text(layout.renamed(line, figures.plain_text))
         has_no_time = not effect.field and rows["fault"].iloc[0]  # on any network
         if line not in sloped or has_no_time:
             _plot_level(panel, rows, color[line], name)
             continue
         at = rows["x"].map([*effect.ticks].index if scale == "point" else float)
-        look = figures.look_on_paper(index, color[line]) | {"markevery": None}
+        look = figures.look_on_paper([*color].index(line), color[line]) | {
+            "markevery": None
+        }
         look["markersize"] = 5 if effect.field else 4
         if not effect.is_ordered:  # side by side, so that equal results stay visible
             at += 0.5 * ((sloped.index(line) + 0.5) / len(sloped) - 0.5)
@@ -57,10 +57,14 @@ def plot(panel: Any, effect: Effect, layout: Layout = _DEFAULT) -> None:
         panel.vlines(at, mean - error, mean + error, color[line], linewidth=1)
         if any(rows["fault"]):
             failed[color[line]] = rows.query("fault != ''")
-    _label_results(panel, effect, layout)
+    if effect.relative_to and effect.field == "workers" and not effect.table.has_totals:
+        workers = np.geomspace(effect.numbers[0], effect.numbers[-1])
+        panel.plot(workers, workers / workers[0], ":", color="#777777", label="linear")
+    is_scaling = effect.field == "workers" and effect.cost and effect.sign > 0
+    is_like_x = is_scaling and layout.yscale == "auto"  # linear scaling looks straight
+    _label_results(panel, effect, scale if is_like_x else layout.yscale)
     _label_values(panel, effect, scale)
-    is_up_worse = bool(effect.cost) or direction.sign(effect.table.metric) < 0
-    _mark_failures(panel, failed, is_up_worse)
+    _mark_failures(panel, failed, is_up_worse=effect.sign < 0)
     layout.apply(panel, "x")
     layout.apply(panel, "y")
 
@@ -104,13 +108,13 @@ def _mark_failures(
         panel.scatter([], [], color="#555555", label=fault, **look)
 
 
-def _label_results(panel: Any, effect: Effect, layout: Layout) -> None:
+def _label_results(panel: Any, effect: Effect, scale: str) -> None:
     from matplotlib import ticker
 
     panel.set_ylabel(textwrap.fill(figures.plain_text(effect.measure), 26))
-    figures.scale_losses(panel, effect.cost or effect.table.metric, layout.yscale)
+    figures.scale_losses(panel, effect.cost or effect.table.metric, scale)
     panel.autoscale(axis="y")
-    unit = costs.UNITS.get(effect.cost)
+    unit = costs.UNITS.get(effect.quantity)
     if unit and unit != "s":
         panel.yaxis.set_major_formatter(ticker.EngFormatter(unit))
     if effect.points["mean"].isna().to_numpy().all():

@@ -6,9 +6,22 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from bagua_jax.experiments._reports import costs, percent, rounds, seeds
+from bagua_jax.experiments._reports import (
+    costs,
+    direction,
+    percent,
+    ranking,
+    rounds,
+    seeds,
+)
 from bagua_jax.experiments._reports.curves import words
-from bagua_jax.experiments._reports.grid import LENGTHS, TRAFFIC, Value, is_within
+from bagua_jax.experiments._reports.grid import (
+    ALGORITHM,
+    LENGTHS,
+    TRAFFIC,
+    Value,
+    is_within,
+)
 from bagua_jax.experiments._reports.standings import MOST_LINES, Standings
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.network import ShiftedExponential, _rates
@@ -18,6 +31,8 @@ if TYPE_CHECKING:
 
 OF_NETWORK = {"bandwidth": ("bit/s", (1e6, 1e11)), "latency": ("s", (1e-5, 1e-1))}
 """The unit and the usual range of each property of a network."""
+
+SPEEDUP = "speedup"
 
 _MOST_PANELS = 3
 _POINTS_PER_DECADE = 3
@@ -31,12 +46,14 @@ class Effect:
     Attributes:
         table: the standings that chose the settings; of many networks, the first.
         points: rows of ``Standings.frame``, with their ``line`` and their value ``x``.
-            A line without the field has one row, whose ``x`` is missing.
+            A line without the field has one row, whose ``x`` is missing. Predicted
+            seconds may have their part ``compute``.
         title: the name of the field.
         ticks: the text of each value, in the order of the axis.
-        cost: the axis whose cost is the result; empty for the final metric.
-        field: the column of the grid; empty for a property of the network.
+        cost: as in ``Standings.result``; empty for the final metric.
+        field: a column of the grid, or ``ALGORITHM``; empty for the network.
         unit: of the values, if they have one.
+        relative_to: the reference, if the results are gains in place of costs.
     """
 
     table: Standings
@@ -46,6 +63,7 @@ class Effect:
     cost: str = ""
     field: str = ""
     unit: str = ""
+    relative_to: str = ""
 
     @functools.cached_property
     def lines(self) -> dict[str, "pandas.DataFrame"]:
@@ -85,20 +103,137 @@ class Effect:
         """The name of the results, such as ``steps to test accuracy 90%``."""
         table = self.table
         if not self.cost:
-            return f"final {words(table.metric)}"
+            return f"final {words(table.metric)}".replace("final best ", "best ")
+        if self.cost in costs.PACES:
+            return rounds.worded(costs.PACES[self.cost], table.runs)
         cost = costs.headers(table.runs)[self.cost]
         if costs.UNITS.get(self.cost) == "s":
             cost = cost.removesuffix("s") + "seconds"
+        if self.relative_to:
+            cost = f"speed-up over {self.relative_to}, in {cost}"
         if table.until is None:
             return f"{cost} of the whole run"
         target = percent.mean_text(table.factor, table.until)
         return f"{cost} to {words(table.metric)} {target}"
 
     @property
+    def quantity(self) -> str:
+        """What gives the results their unit: ``cost``, or :data:`SPEEDUP`."""
+        return SPEEDUP if self.relative_to else self.cost
+
+    @property
+    def sign(self) -> int:
+        """1 if higher results are better, else -1."""
+        if not self.cost:
+            return direction.sign(self.table.metric)
+        return 1 if self.quantity in (SPEEDUP, "throughput") else -1
+
+    @functools.cached_property
+    def wins(self) -> list[bool]:
+        """Whether each point is the best of its condition and value, or of one line."""
+        table = self.table
+        has_columns = self.field not in TRAFFIC and (
+            not self.field or self.points.dropna(subset="x")["line"].nunique() > 1
+        )
+        contests: dict[str, dict[str, float]] = {}
+        places = []
+        for name, x, mean in self.points[["x", "mean"]].itertuples():
+            key = repr((table.conditions[name], has_columns and x))
+            contests.setdefault(key, {})[name] = mean
+            places.append((key, name))
+        winners = {key: self._best_of(means) for key, means in contests.items()}
+        return [name in winners[key] for key, name in places]
+
+    def _best_of(self, means: Mapping[str, float]) -> list[str]:
+        """Name the settings with the best result, unless all have it."""
+        valid = [name for name, mean in means.items() if math.isfinite(mean)]
+        if not valid or (self.table.tuned_by and not self.cost):
+            return []
+        if not self.cost:
+            best = self.table.rank(valid).best
+        elif (
+            self.table.until is not None and self.field and self.quantity in costs.AXES
+        ):
+            best = self.table.cheapest(valid, self.cost)
+        else:
+            best = max(valid, key=lambda name: self.sign * means[name])
+        tied = [name for name in valid if ranking.are_same(means[name], means[best])]
+        return tied if len(tied) < len(means) else []
+
+    @functools.cached_property
+    def _is_along_lines(self) -> bool:
+        """Whether gains are over the first point of each line, and not a baseline."""
+        is_alone = len({*self.labels.values()}) == 1
+        return self.field == "workers" or (
+            is_alone and self.field not in ("", ALGORITHM)
+        )
+
+    @functools.cached_property
+    def reference(self) -> str:
+        """What the gains are over."""
+        if self._is_along_lines:
+            return f"{self.title} {next(iter(self.ticks.values()))}"
+        if len({*self.labels.values()}) == 1:
+            return next(iter(self.lines))
+        levels = self.points.loc[self.points["x"].isna(), "label"]
+        return self.table.usual_baseline or next(iter(levels), self.table.baseline)
+
+    @functools.cached_property
+    def gains(self) -> list[float]:
+        """The cost of each point's reference, divided by its own; NaN if unknown."""
+        points = self.points[["line", "x", "mean"]].itertuples()
+        return [
+            self._reference_cost(name, line, x) / mean if mean else math.nan
+            for name, line, x, mean in points
+        ]
+
+    def _reference_cost(self, name: str, line: str, x: Value) -> float:
+        """Of several settings of the baseline, the cheapest in the condition counts."""
+        if self._is_along_lines:
+            rows = self.lines[line]
+            return rows.loc[rows["x"] == next(iter(self.ticks)), "mean"].min()
+        rows = self.points
+        rows = rows.loc[(rows[["label", "line"]] == self.reference).any(axis=1)]
+        if len(rows) > 1 and self.field not in TRAFFIC:
+            rows = rows.loc[rows["x"].isna() | (rows["x"] == x)]
+        if len(rows) > 1:
+            conditions = self.table.conditions
+            rows = rows.loc[[conditions[k] == conditions[name] for k in rows.index]]
+        return rows["mean"].min()
+
+    def as_gains(self) -> "Effect":
+        """Replace the costs by their gains; errors omit that of the reference."""
+        points = self.points
+        faults = [
+            fault or ("no reference" if math.isnan(gain) else "")
+            for fault, gain in zip(points["fault"], self.gains, strict=True)
+        ]
+        errors = points["error"].to_numpy() / points["mean"] * self.gains
+        points = points.assign(mean=self.gains, error=errors.to_numpy(), fault=faults)
+        return dataclasses.replace(self, points=points, relative_to=self.reference)
+
+    def with_compute(self, step: float) -> "Effect":
+        """Add the compute in predicted seconds, from the mean seconds of a step."""
+        parts = []
+        for name, total in self.points["mean"].items():
+            steps = (
+                1 if self.cost == "time" else self.table.result(str(name), "steps")[0]
+            )
+            compute = min(total, steps * step)  # random times may fall short of it
+            parts.append(total if math.isclose(compute, total) else compute)
+        return dataclasses.replace(self, points=self.points.assign(compute=parts))
+
+    def only(self, lines: Mapping[str, str]) -> "Effect":
+        """Keep the points of some settings, and rename their lines."""
+        points = self.points.loc[self.points.index.isin(lines)]
+        points = points.assign(line=[lines[name] for name in points.index])
+        return dataclasses.replace(self, points=points)
+
+    @property
     def followers(self) -> list[str]:
         """The names of fields that change along a line without being tuned."""
         grid = self.table.grid
-        if not self.field or self.field in TRAFFIC:
+        if self.field in ("", ALGORITHM, *TRAFFIC):
             return []
         lines = [rows.index for rows in self.lines.values()]
         return [
@@ -114,7 +249,7 @@ def of_field(table: Standings, field: str, cost: str = "") -> Effect:
     """Tune each value of a field separately; ``table.by`` splits the lines."""
     table = table.showing(field)
     points = _best_rows(table, cost)
-    lines = _lines(table, field)
+    lines = lines_of(table, field)
     points = points.assign(x=points[field], line=[lines[x] for x in points.index])
     ticks = {}
     for name, x in points["x"].dropna().to_dict().items():
@@ -127,8 +262,25 @@ def of_field(table: Standings, field: str, cost: str = "") -> Effect:
     return Effect(table, points, title, ticks, cost, field, TRAFFIC.get(field, ""))
 
 
+def of_algorithms(table: Standings, cost: str = "") -> Effect:
+    """Give each contender a line with one point."""
+    rows = _best_rows(table, cost)
+    points = rows.assign(x=ALGORITHM, line=rows["contender"])
+    return Effect(table, points, ALGORITHM, {ALGORITHM: ""}, cost, ALGORITHM)
+
+
+def titles_of(table: Standings, field: str) -> dict[str, str]:
+    """Describe the field of each setting that has it, in the order of its values."""
+    grid = table.grid
+    values = {name: grid.value(name, field) for name in table.settings}
+    order = {k: seeds.natural_order(x) for k, x in values.items() if x is not None}
+    return {x: grid.said(x, field) for x in sorted(order, key=order.__getitem__)}
+
+
 def with_lines(table: Standings, field: str) -> Standings:
     """Give lines to the other swept fields while they fit; rates remain tuned."""
+    if field == ALGORITHM:
+        return table.with_subjects()
     table = table.showing(field)
     grid = table.grid
     on_axis = [x for x in grid.split([]) if grid.varies(field, [x])] or grid.split([])
@@ -139,7 +291,7 @@ def with_lines(table: Standings, field: str) -> Standings:
         is_finer = len(finer.rivals) > len(table.rivals)
         # Top-k and rand-k are two lines, even if they were tried at other ratios.
         is_kind = other.endswith(".name") and not is_within(other, field)
-        count = len({*_lines(finer, field).values()})
+        count = len({*lines_of(finer, field).values()})
         if (is_finer or is_kind) and count <= MOST_LINES:
             table = finer
     return table
@@ -159,7 +311,7 @@ def _best_rows(table: Standings, cost: str) -> "pandas.DataFrame":
     return rows.loc[rows.groupby("contender", sort=False)["best"].idxmax()]
 
 
-def _lines(table: Standings, field: str) -> dict[str, str]:
+def lines_of(table: Standings, field: str) -> dict[str, str]:
     """Name the line of each setting: its contender, without the field on the axis.
 
     A part of the condition that follows from the axis splits no line. For example,
@@ -202,6 +354,7 @@ def of_network(
     network: str,
     compute: ShiftedExponential,
     ends: tuple[float, float] | None = None,
+    cost: str = "predicted",
 ) -> Effect:
     """Predict the time on Ethernet of many bandwidths or latencies.
 
@@ -211,6 +364,7 @@ def of_network(
         network: a name such as ``1gbit@5ms``, which gives the other property.
         compute: seconds of a step without communication.
         ends: the range, in bit/s or seconds.
+        cost: "predicted", or one of ``costs.PACES``.
 
     Raises:
         ConfigError: if the network has no single bandwidth, or the range is not valid.
@@ -233,14 +387,14 @@ def of_network(
         settings = {k: costs.timed(s, name, compute) for k, s in table.settings.items()}
         there = dataclasses.replace(table, settings=settings, cost="predicted")
         tables.append(there)
-        rows = _best_rows(there, "predicted")
+        rows = _best_rows(there, cost)
         parts.append(rows.assign(x=x, line=rows["contender"]))
     (other,) = stated.keys() - {varied}
     title = f"{varied} ({other} {with_prefix(stated[other], OF_NETWORK[other][0])})"
     ticks: dict[Value, str] = {
         x: with_prefix(x, unit) for x in values[::_POINTS_PER_DECADE]
     }
-    return Effect(tables[0], pandas.concat(parts), title, ticks, "predicted", unit=unit)
+    return Effect(tables[0], pandas.concat(parts), title, ticks, cost, unit=unit)
 
 
 def _spread(low: float, high: float, unit: str) -> list[float]:

@@ -6,7 +6,7 @@ import math
 import re
 import textwrap
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -53,12 +53,18 @@ def write(
         footer: a line that LaTeX prints below the table.
     """
     rows = [[cell.plain for cell in row] for row in table.rows]
+    bold = {
+        (i, j)
+        for i, row in enumerate(table.rows)
+        for j, cell in enumerate(row)
+        if j and cell.style == "bold"
+    }
     if path.suffix.lower() == ".csv":
         text = as_csv(records)
     elif path.suffix.lower() == ".tex":
-        text = as_latex(table.headers, rows, note, keeps_units, footer)
+        text = as_latex(table.headers, rows, note, keeps_units, footer, bold)
     else:
-        text = as_markdown(table.headers, rows, note)
+        text = as_markdown(table.headers, rows, note, bold)
     path.parent.mkdir(parents=True, exist_ok=True)
     # Without a byte order mark, Excel reads other letters than ASCII wrongly.
     has_mark = path.suffix.lower() == ".csv" and not text.isascii()
@@ -71,16 +77,24 @@ def as_latex(
     note: str,
     keeps_units: bool = False,
     footer: str = "",
+    bold: Collection[tuple[int, int]] = (),
 ) -> str:
-    r"""Return a ``tabular`` for ``\input``; the note becomes a comment."""
+    r"""Return a ``tabular`` for ``\input``; the note becomes a comment.
 
-    def line(cells: Sequence[str], is_header: bool = False) -> str:
+    ``bold`` has the row and the column of each bold cell.
+    """
+
+    def line(cells: Sequence[str], row: int | None = None) -> str:
         name, *others = map(_escape_latex, cells)
         if name.endswith(best := _escape_latex("*")) and cells[0].endswith(" *"):
             name = name.removesuffix(f" {best}") + "$^*$"
-        if not is_header:
+        if row is not None:
             others = [*map(_typeset_numbers, others)]
-        return " & ".join([name, *others]) + r" \\"
+        texts = (
+            rf"\textbf{{\boldmath {text}}}" if (row, column) in bold else text
+            for column, text in enumerate([name, *others])
+        )
+        return " & ".join(texts) + r" \\"
 
     if not keeps_units:
         names, *columns = zip(headers, *rows, strict=True)
@@ -90,9 +104,9 @@ def as_latex(
         *(f"% {part}" for part in comment),
         rf"\begin{{tabular}}{{l{'r' * (len(headers) - 1)}}}",
         r"\toprule",
-        line(headers, is_header=True),
+        line(headers),
         r"\midrule",
-        *map(line, rows),
+        *(line(cells, row) for row, cells in enumerate(rows)),
         r"\bottomrule",
     ]
     if footer:
@@ -150,7 +164,10 @@ def _escape_latex(text: str) -> str:
 
 
 def as_markdown(
-    headers: Sequence[str], rows: Sequence[Sequence[str]], note: str
+    headers: Sequence[str],
+    rows: Sequence[Sequence[str]],
+    note: str,
+    bold: Collection[tuple[int, int]] = (),
 ) -> str:
     """Return a table with the note below it."""
 
@@ -158,6 +175,8 @@ def as_markdown(
         return re.sub(r"([\\`*_\[\]<>|$&~])", r"\\\1", " ".join(text.split()))
 
     head, *body = ([*map(escape, row)] for row in (headers, *rows))
+    for row, column in bold:
+        body[row][column] = f"**{body[row][column]}**"
     rule = ["---", *["---:"] * (len(headers) - 1)]
     lines = [f"| {' | '.join(row)} |" for row in (head, rule, *body)]
     return "\n".join([*lines, "", escape(note), ""])

@@ -107,27 +107,48 @@ def look_on_paper(index: int, color: str) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def paper_panel(path: Path, width: float) -> Iterator[Any]:
-    """Yield a panel for a paper's column, then add its legend and write it.
+def paper_panels(
+    path: Path, width: float, count: int = 1, bars: int = 0
+) -> Iterator[list[Any]]:
+    """Yield panels for a paper, then add their common legend and write them.
 
     Args:
         path: its suffix determines the format.
-        width: in inches. At this width the text has 7 and 8 points.
+        width: of a panel in inches. At this width the text has 7 and 8 points.
+        count: the number of panels. A row has up to three.
+        bars: the number of horizontal bars, which set the height of a panel.
     """
+    rows = math.ceil(count / 3)
+    across = math.ceil(count / rows)
+    height = 0.6 + 0.28 * bars if bars else min(0.65 * width, 2.6)
+    if count > 1:
+        height = max(height, 1.5) + 0.2  # for the title
     with styled(ON_PAPER):
-        figure, panel = subplots()
-        yield panel
-        handles, labels = panel.get_legend_handles_labels()
-        longest = max(map(len, labels), default=0)
-        columns = max(1, min(len(labels), int(width / (0.45 + 0.054 * longest))))
-        room = int((width - 0.5) / 0.056)  # a line break would end a formula
-        labels = [x if "$" in x else textwrap.fill(x, room) for x in labels]
-        lines = math.ceil(sum(x.count("\n") + 1 for x in labels) / columns)
-        figure.set_size_inches(width, min(0.65 * width, 2.6) + 0.1 + 0.145 * lines)
-        place = {"loc": "outside lower center", "columnspacing": 1.0}
-        figure.legend(handles, labels, ncols=columns, **place)
+        figure = empty_figure()
+        panels = [figure.add_subplot(rows, across, k + 1) for k in range(count)]
+        yield panels
+        lines = _add_legend(figure, across * width)
+        figure.set_size_inches(across * width, rows * height + 0.1 + 0.145 * lines)
         path.parent.mkdir(parents=True, exist_ok=True)
         figure.savefig(path)
+
+
+def _add_legend(figure: Any, width: float) -> int:
+    """Put the names of all panels below a figure; return its lines of text."""
+    handles, labels = [], []
+    for panel in figure.axes:
+        known = {*labels}
+        for handle, label in zip(*panel.get_legend_handles_labels(), strict=True):
+            if label not in known:
+                handles.append(handle)
+                labels.append(label)
+    longest = max(map(len, labels), default=0)
+    columns = max(1, min(len(labels), int(width / (0.45 + 0.054 * longest))))
+    room = int((width - 0.5) / 0.056)  # a line break would end a formula
+    labels = [x if "$" in x else textwrap.fill(x, room) for x in labels]
+    place = {"loc": "outside lower center", "columnspacing": 1.0}
+    figure.legend(handles, labels, ncols=columns, **place)
+    return math.ceil(sum(x.count("\n") + 1 for x in labels) / columns)
 
 
 def plain_text(text: str) -> str:
@@ -164,18 +185,27 @@ def legend_columns(labels: Sequence[str], figure: Any) -> int:
 
 
 def band(
-    panel: Any, at: np.ndarray, values: np.ndarray, look: Mapping[str, Any], name: str
+    panel: Any,
+    at: np.ndarray,
+    values: np.ndarray,
+    look: Mapping[str, Any],
+    name: str,
+    *,
+    has_deviations: bool = False,
 ) -> None:
     """Plot the mean of ``values`` [seeds, k] against ``at`` [k], ± 1 standard error.
 
     Few points get markers: a line alone would hide one point, and suggest a curve.
+    With ``has_deviations`` the band is ± 1 standard deviation.
     """
     mean = values.mean(0)
     dots = {"marker": "o", "markersize": 3} if len(at) <= _MAX_MARKERS else {}
     every = {"markevery": None} if dots else {}
     panel.plot(at, mean, **{**dots, **look, **every}, label=name)
     if len(values) > 1:
-        error = values.std(0, ddof=1) / math.sqrt(len(values))
+        error = values.std(0, ddof=1)
+        if not has_deviations:
+            error /= math.sqrt(len(values))
         width = 3 if len(at) == 1 else 0  # the band of one point is only its edge
         shade = {"color": look["color"], "alpha": 0.2, "linewidth": width}
         panel.fill_between(at, mean - error, mean + error, **shade)

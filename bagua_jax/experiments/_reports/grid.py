@@ -15,6 +15,8 @@ from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 if TYPE_CHECKING:
     import pandas
 
+ALGORITHM = "algorithm"
+"""Stands for the label, where a flag takes a field."""
 RATE = "optimizer.learning_rate"
 LENGTHS = "epochs", "rounds", "steps", "eval_every"
 """Fields that may follow from others, as steps do from rounds and local steps."""
@@ -170,10 +172,11 @@ class Grid:
         if not has_kinds or field.endswith("learning_rate"):
             return field
         parts = _parts(section, self.subjects)
-        is_crossed = len(parts) > 1 and all(self._covers(x, section) for x in parts)
+        is_crossed = len(parts) > 1 and all(self.covers(x, section) for x in parts)
         return field if is_crossed else section
 
-    def _covers(self, part: str, section: str) -> bool:
+    def covers(self, part: str, section: str) -> bool:
+        """Return whether every call in a section has an argument."""
         return all(part in row for row in self._rows.values() if section in row)
 
     def matches(self, word: str) -> list[str]:
@@ -206,7 +209,7 @@ class Grid:
         fitting = self.matches(word)
         if len(fitting) == 1:
             match _parts(fitting[0], self.fields):
-                case [part] if self._covers(part, fitting[0]):
+                case [part] if self.covers(part, fitting[0]):
                     return part
             return fitting[0]
         listed = ", ".join(self.fields) or "none (a sweep varies them)"

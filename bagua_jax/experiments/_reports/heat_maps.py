@@ -6,7 +6,11 @@ from typing import Any
 
 import numpy as np
 
-from bagua_jax.experiments._reports import costs, direction, effects, figures, percent
+from bagua_jax.experiments._reports import (
+    effect_tables,
+    effects,
+    figures,
+)
 from bagua_jax.experiments._reports.effects import Effect
 from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments.config.messages import ConfigError
@@ -27,6 +31,7 @@ class HeatMaps:
 
     def __init__(self, across: Effect, field: str):
         self._across = across
+        self._is_less_better = across.sign < 0
         self._up = effects.of_field(across.table, field, across.cost)
         self._maps: dict[str, list[str]] = {}
         for name in across.points.dropna(subset=[across.field, field]).index:
@@ -62,10 +67,6 @@ class HeatMaps:
             path.parent.mkdir(parents=True, exist_ok=True)
             figure.savefig(path, bbox_inches="tight")
 
-    @property
-    def _is_less_better(self) -> bool:
-        return bool(self._across.cost) or direction.sign(self._across.table.metric) < 0
-
     def _fill(self, panel: Any, names: list[str], norm: Any) -> None:
         """Color each cell, the better the brighter, and write its mean into it."""
         across, up = self._across, self._up
@@ -75,16 +76,11 @@ class HeatMaps:
             mean, fault = across.points.loc[name, ["mean", "fault"]]
             means[y, x] = mean
             is_dark = not fault and bool(norm(mean) > 0.5) == self._is_less_better
-            text = fault.replace(" ", "\n") or self._text(mean)
+            text = fault.replace(" ", "\n") or effect_tables.short_text(across, mean)
             color = "white" if is_dark else "black"
             panel.text(x, y, text, ha="center", va="center", color=color, fontsize=6.5)
         palette = "viridis_r" if self._is_less_better else "viridis"
         panel.imshow(means, palette, norm, aspect="auto", origin="lower")
-
-    def _text(self, mean: float) -> str:
-        if cost := self._across.cost:
-            return effects.with_prefix(mean, costs.UNITS.get(cost, ""))
-        return percent.text(mean, self._across.table.factor)
 
     def _label(self, panel: Any, title: str, layout: Layout) -> None:
         plain = figures.plain_text

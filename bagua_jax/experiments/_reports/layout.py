@@ -57,12 +57,12 @@ class Layout:
 
     def renamed(self, name: str, escape: Callable[[str], str] = str) -> str:
         """Rename a line or its parts; ``escape`` treats the parts that stay."""
-        parts = [name] if name in self.names else _parts(name)
+        parts = [name] if name in self.names else parts_of(name)
         return ", ".join(filter(None, (self.names.get(x, escape(x)) for x in parts)))
 
     def require_names(self, names: Iterable[str]) -> None:
         """Raise a ConfigError if ``legend`` has other names than these and parts."""
-        known = dict.fromkeys(x for name in names for x in (*_parts(name), name))
+        known = dict.fromkeys(x for name in names for x in (*parts_of(name), name))
         for name in self.names.keys() - known.keys():
             raise unknown("--legend", name, known, "label")
 
@@ -82,7 +82,7 @@ class Layout:
         panel.set(**{name: value for name, value in chosen.items() if value})
 
 
-def _parts(name: str) -> list[str]:
+def parts_of(name: str) -> list[str]:
     """Split a name at the commas that are outside of calls."""
     return re.split(r", (?![^(]*\))", name)
 

@@ -1,10 +1,13 @@
 """Make any recorded number the metric of a comparison."""
 
 import dataclasses
+import functools
+import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from bagua_jax.experiments._reports import direction, percent
 from bagua_jax.experiments.config.messages import ConfigError, unknown
 from bagua_jax.experiments.runs import _undefined
 from bagua_jax.experiments.runs.finished import Finished
@@ -43,12 +46,14 @@ class Metric:
         return self.recorded.startswith("eval/") or self.recorded == _LOSS
 
 
-def find(runs: Sequence[Finished], name: str) -> Metric:
+def find(runs: Sequence[Finished], name: str, better: str = "auto") -> Metric:
     """Find a number by its key, or by the part after the slash.
 
     Args:
         runs: of one task. Its metrics go before other numbers of the same name.
-        name: empty for the task's first metric.
+        name: empty for the task's first metric. ``perplexity``, ``error`` and
+            ``best_accuracy`` or the like follow from the task's metrics.
+        better: the direction of a best value, if the name does not tell it.
 
     Raises:
         ConfigError: if no run has it, or only some have this metric of the task.
@@ -62,8 +67,7 @@ def find(runs: Sequence[Finished], name: str) -> Metric:
                 key = f"eval/{_NAMES.get(recorded, name)}"
                 having = (run for run in runs if recorded in _last_numbers(run))
                 return Metric(key, recorded, [_as(x, recorded, key) for x in having])
-    if name == "perplexity":
-        runs = [*map(_with_perplexity, runs)]
+    runs = _with_derived(runs, name, better)
     runs = [_with_worker_metric(run, f"eval/{name}") for run in runs]
     others = [_NAMES.get(key, key) for key in numbers if not key.startswith("eval/")]
     key = f"eval/{_of_task(runs, name, others)}"
@@ -94,22 +98,46 @@ def _as(run: Finished, recorded: str, key: str) -> Finished:
     return run._replace(summary=run.summary | {key: final}, metrics=records)
 
 
-def _with_perplexity(run: Finished) -> Finished:
-    """Add exp(test loss), unless the task has recorded a perplexity."""
-    if "eval/perplexity" in run.summary:
+def _with_derived(runs: Sequence[Finished], name: str, better: str) -> list[Finished]:
+    """Add a metric that follows from another one, if the name asks for it."""
+    key = f"eval/{name}"
+    if name == "perplexity":
+        return [_derived(run, "eval/loss", key, _exponentials) for run in runs]
+    if name == "error" and (factor := percent.factor("eval/accuracy", runs)):
+
+        def errors(accuracies: list[float]) -> list[float]:
+            return [100 / factor - accuracy for accuracy in accuracies]
+
+        return [_derived(run, "eval/accuracy", key, errors) for run in runs]
+    if name.startswith("best_"):
+        best = max if direction.sign(direction.stated(key, better)) > 0 else min
+        so_far = functools.partial(itertools.accumulate, func=best)
+        plain = name.removeprefix("best_")
+        runs = _with_derived(runs, plain, better)
+        return [_derived(run, f"eval/{plain}", key, so_far) for run in runs]
+    return [*runs]
+
+
+def _exponentials(losses: list[float]) -> list[float | None]:
+    return [math.exp(x) if x < _LARGEST_EXPONENT else None for x in losses]
+
+
+def _derived(
+    run: Finished,
+    source: str,
+    key: str,
+    convert: Callable[[list[float]], Iterable[float | None]],
+) -> Finished:
+    """Convert the curve of a metric to a new one, unless the task has recorded that."""
+    if key in run.summary or source not in run.summary:
         return run
-
-    def extended(record: dict[str, Any]) -> dict[str, Any]:
-        if "eval/loss" not in record:
-            return record
-        loss = record["eval/loss"]
-        is_defined = loss is not None and loss < _LARGEST_EXPONENT
-        return record | {
-            "eval/perplexity": math.exp(record["eval/loss"]) if is_defined else None
-        }
-
-    records = _undefined.left_out([*map(extended, run.metrics)])
-    return run._replace(summary=extended(run.summary), metrics=records)
+    records = [*map(dict, run.metrics)]
+    summary = run.summary | {key: None}
+    defined = [x for x in (*records, summary) if x.get(source) is not None]
+    values = convert([record[source] for record in defined])
+    for record, value in zip(defined, values, strict=True):
+        record[key] = value
+    return run._replace(summary=summary, metrics=_undefined.left_out(records))
 
 
 def _of_task(runs: Sequence[Finished], name: str, others: Sequence[str]) -> str:

@@ -20,6 +20,7 @@ from bagua_jax.experiments._reports import (
     colors,
     costs,
     direction,
+    effect_tables,
     effects,
     opening,
     percent,
@@ -311,7 +312,7 @@ def _effect_data(effect: effects.Effect, task: str) -> dict[str, Any]:
         "ticks": [*effect.ticks.items()],
         "lines": [[line, _look(color[line])] for line in effect.lines],
         "points": points.where(points.notna(), None).to_dict("records"),
-        "notes": result_tables.effect_notes(effect),
+        "notes": effect_tables.notes(effect),
     }
 
 

@@ -35,12 +35,17 @@ def text(value: float | None, factor: int | None, sign: str = "%") -> str:
     return f"{factor * value:.1f}{sign}" if factor else f"{value:.3g}"
 
 
-def mean_text(factor: int | None, mean: float, error: float = math.nan) -> str:
+def mean_text(
+    factor: int | None,
+    mean: float,
+    error: float = math.nan,
+    decimals: int | None = None,
+) -> str:
     """Format a mean over seeds with its standard error.
 
     >>> mean_text(100, 0.97123, 0.0021), mean_text(None, 0.5)
     ('97.12 ± 0.21%', '0.5')
     """
     if factor:
-        return written(factor * mean, factor * error) + "%"
-    return written(mean, error)
+        return written(factor * mean, factor * error, decimals) + "%"
+    return written(mean, error, decimals)

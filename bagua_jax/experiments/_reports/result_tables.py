@@ -2,20 +2,17 @@
 
 import dataclasses
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from rich.text import Text
 
 from bagua_jax.experiments._reports import costs, percent, ranking, seeds, traffic
 from bagua_jax.experiments._reports.curves import words
-from bagua_jax.experiments._reports.effects import Effect
-from bagua_jax.experiments._reports.grid import TRAFFIC
-from bagua_jax.experiments._reports.standings import MISSED, Standings
+from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments._reports.terminal import Table, human_bytes
 from bagua_jax.experiments.runs.finished import Finished
 
-ERRORS = "± is the standard error over seeds."
 OWN_LOSS = (
     "The training loss is that of each worker's own model on its own batches, so it "
     "can be low although the averaged model is bad."
@@ -66,9 +63,14 @@ def few_evaluations(runs: Sequence[Finished]) -> list[str]:
     return []
 
 
+def errors_note(table: Standings) -> str:
+    """Explain the errors."""
+    return f"± is the {table.error_name} over seeds."
+
+
 def ranking_notes(table: Standings, by: str = "") -> list[str]:
     """Explain errors, stars and differences; ``by`` is the cost that gives stars."""
-    notes = [ERRORS] if table.has_seeds else []
+    notes = [errors_note(table)] if table.has_seeds else []
     if not table.winners(by):
         return notes
     if by:
@@ -125,7 +127,7 @@ def of_costs(
     for axis in axes:
         spent = (table.spent(name, axis) for name in names)
         columns[headers[axis]] = [
-            _cost_text(axis, mean, error if errors else math.nan)
+            cost_text(axis, mean, error if errors else math.nan)
             for mean, error in spent
         ]
     notes = [*_target_notes(table, axes), *ranking_notes(table, by)]
@@ -133,10 +135,7 @@ def of_costs(
         labels = [table.grid.labels[name] for name in names]
         if 1 < labels.count(table.baseline) < len(labels):
             notes.append(f"Gains are over the cheapest {table.baseline}{among(table)}.")
-        columns[_gain_header(table)] = [
-            f"{seeds.written(float(f'{x:.3g}'))}x" if math.isfinite(x) else "-"
-            for x in map(table.gain, names)
-        ]
+        columns[_gain_header(table)] = [gain_text(table.gain(name)) for name in names]
     optional = [headers["epochs"], headers["seconds"], "steps", "seeds"]
     if {"predicted", *traffic.LINKS} & {*axes}:
         optional.append(headers["bytes"])
@@ -186,7 +185,7 @@ def cost_records(
         for axis in axes:
             spent = table.spent(name, axis)
             span = "" if table.has_totals else " to target"
-            record |= _with_error(headers[axis] + span, *spent)
+            record |= with_error(table, headers[axis] + span, *spent)
         mean, margin, _ = differences.get(name, (math.nan, math.nan, False))
         record["target"] = math.nan if table.has_totals else table.target
         record["best"] = name in winners
@@ -194,7 +193,7 @@ def cost_records(
         record |= {"low": mean - margin, "high": mean + margin}
         if gains:
             record[_gain_header(table)] = table.gain(name)
-        records.append(record | _field_record(table, name))
+        records.append(record | field_record(table, name))
     return records
 
 
@@ -211,10 +210,11 @@ def _target_notes(table: Standings, axes: Collection[str]) -> list[str]:
         f"{subject}: until the {metric_name(table.metric)} first reaches {target} at "
         "an evaluation."
     )
-    return [rule, *_doubts_about_target(table)]
+    return [rule, *doubts_about_target(table)]
 
 
-def _doubts_about_target(table: Standings) -> list[str]:
+def doubts_about_target(table: Standings) -> list[str]:
+    """Say why the costs to a target may mislead."""
     doubts = []
     if table.is_reached_at_once:
         doubts.append(
@@ -242,62 +242,9 @@ def of_finals(table: Standings) -> Sheet:
     headers = ["run", "seeds", f"final {table.metric.removeprefix('eval/')}"]
     notes = ["The last record of each run."]
     if table.has_seeds:
-        notes.append(ERRORS)
-    records = [_final_record(table, x) | _field_record(table, x) for x in table.groups]
+        notes.append(errors_note(table))
+    records = [_final_record(table, x) | field_record(table, x) for x in table.groups]
     return Sheet(Table(headers, rows), notes, records)
-
-
-def of_effect(effect: Effect, rename: Callable[[str], str] = str) -> Sheet:
-    """Tabulate methods by the values of a field, as papers do."""
-    table = effect.table
-    headers: dict[Any, str] = {
-        x: text
-        if effect.unit or seeds.said(effect.field, x) == x
-        else f"{effect.title}{':' if isinstance(x, str) else ''} {text}"
-        for x, text in effect.ticks.items()
-    }
-    cells: dict[str, dict[Any, str]] = {}
-    records = []
-    listed = []
-    points = effect.points[["line", "x", "mean", "error", "fault"]]
-    for name, line, x, mean, error, fault in points.itertuples():
-        if effect.field and table.grid.value(name, effect.field) is None:
-            x = None
-            headers[x] = f"no {effect.title}"
-        text = percent.mean_text(table.factor, mean, error)
-        if effect.cost:
-            text = _cost_text(effect.cost, mean, error)
-        cells.setdefault(line, {})[x] = fault or text
-        listed.append([Text(rename(name), "bold"), headers.get(x, ""), fault or text])
-        record = {"run": name, "line": line, effect.title.partition(" (")[0]: x}
-        record |= _with_error(effect.measure, mean, error)
-        records.append(record | _field_record(table, name))
-    rows = [
-        [Text(rename(line), "bold"), *(row.get(x, "-") for x in headers)]
-        for line, row in cells.items()
-    ]
-    head = [effect.measure, *headers.values()]
-    if effect.field in TRAFFIC:  # methods share no values, so each point is a row
-        head = ["run", effect.title, effect.measure]
-        rows = listed
-    notes = effect_notes(effect)
-    if table.has_seeds:
-        notes.append(ERRORS)
-    return Sheet(Table(head, rows), notes, records)
-
-
-def effect_notes(effect: Effect) -> list[str]:
-    """Say what else differs between the points of an effect."""
-    notes = [tuning_note(effect.table)] if effect.table.tuned else []
-    if effect.followers:
-        notes.append(
-            f"These change along with {effect.title}: {', '.join(effect.followers)}."
-        )
-    if effect.table.has_seeds and MISSED in {*effect.points["fault"]}:
-        notes.append("A target counts as reached if every seed reaches it.")
-    if effect.table.until is not None:
-        notes += _doubts_about_target(effect.table.only({*effect.points.index}))
-    return notes
 
 
 def _final_record(table: Standings, name: str) -> dict[str, Any]:
@@ -306,10 +253,11 @@ def _final_record(table: Standings, name: str) -> dict[str, Any]:
         "run": name,
         "seeds": len(table.groups[name]),
         "diverged": table.has_diverged(name),
-    } | _with_error(f"final {table.metric.removeprefix('eval/')}", mean, error)
+    } | with_error(table, f"final {table.metric.removeprefix('eval/')}", mean, error)
 
 
-def _field_record(table: Standings, name: str) -> dict[str, Any]:
+def field_record(table: Standings, name: str) -> dict[str, Any]:
+    """Return the columns of a setting's fields in a CSV file."""
     grid = table.grid
     fields = {x: grid.formula(name, x) or grid.value(name, x) for x in grid.fields}
     if fields.keys() <= {"algorithm.name"}:
@@ -317,11 +265,20 @@ def _field_record(table: Standings, name: str) -> dict[str, Any]:
     return {"label": grid.labels[name]} | fields
 
 
-def _with_error(name: str, mean: float, error: float) -> dict[str, float]:
-    return {name: mean, f"standard error of {name}": error}
+def with_error(
+    table: Standings, name: str, mean: float, error: float
+) -> dict[str, float]:
+    """Return the two columns of a mean in a CSV file."""
+    return {name: mean, f"{table.error_name} of {name}": error}
 
 
-def _cost_text(axis: str, mean: float, error: float) -> str:
+def gain_text(gain: float) -> str:
+    """Format a factor with three digits."""
+    return f"{seeds.written(float(f'{gain:.3g}'))}x" if math.isfinite(gain) else "-"
+
+
+def cost_text(axis: str, mean: float, error: float = math.nan) -> str:
+    """Format a cost; traffic gets its unit."""
     if math.isnan(mean):
         return "-"
     if axis not in ("bytes", *traffic.LINKS):

@@ -303,12 +303,16 @@ def over_seeds(values: Sequence[float]) -> tuple[float, float]:
     return float(np.mean(values)), float(error)
 
 
-def written(mean: float, error: float = math.nan) -> str:
-    """Format a mean to the second digit of its error, or with four digits.
+def written(mean: float, error: float = math.nan, decimals: int | None = None) -> str:
+    """Format a mean; by default to the second digit of its error, or with four digits.
 
     >>> written(97.1234, 0.21), written(12345.6, 120.0), written(0.5)
     ('97.12 ± 0.21', '12,346 ± 120', '0.5')
     """
+    if decimals is not None:
+        return " ± ".join(
+            f"{x:,.{decimals}f}" for x in (mean, error) if not math.isnan(x)
+        )
     if not math.isfinite(error) or error <= 1e-7 * abs(mean):
         return f"{mean:,.0f}" if 1000 <= abs(mean) < 1e15 else f"{mean:.4g}"
     digits = 1 - math.floor(math.log10(error))

@@ -49,6 +49,8 @@ class Standings:
         by: fields that are shown, and so not tuned.
         tuned_by: the metric that chooses the best settings, if ``metric`` is no goal.
         has_totals: whether tables have the costs of whole runs, and no target.
+        has_deviations: whether errors are standard deviations over seeds, in place of
+            standard errors.
     """
 
     settings: Mapping[str, Aligned]
@@ -59,6 +61,7 @@ class Standings:
     by: tuple[str, ...] = ()
     tuned_by: str = ""
     has_totals: bool = False
+    has_deviations: bool = False
 
     @classmethod
     def of(cls, aligned: Iterable[Aligned], metric: str, **rules: Any) -> "Standings":
@@ -120,14 +123,17 @@ class Standings:
 
         Args:
             name: a setting.
-            cost: an axis, for the cost to ``until`` or else of the whole run. Without
-                it, the result is the final metric.
+            cost: an axis, for the cost to ``until`` or else of the whole run; or one of
+                ``costs.PACES``. Without it, the result is the final metric.
         """
         if self.has_diverged(name):
             return math.nan, math.nan, DIVERGED
         if not cost:
             values = [*ranking.by_seed(self.groups[name], self.metric).values()]
             fault = _undefined.WORD
+        elif cost in costs.PACES:
+            values = costs.pace(self.settings[name], cost)
+            fault = UNKNOWN
         elif self.until is None:
             ends = [run.summary["steps"] for run in self.groups[name]]
             values = costs.after(self.settings[name], cost, ends)
@@ -137,7 +143,16 @@ class Standings:
             fault = UNKNOWN if self.reaches_target(name) else MISSED
         if not values:
             return math.nan, math.nan, fault
-        return *seeds.over_seeds(values), ""
+        return *self._over_seeds(values), ""
+
+    def _over_seeds(self, values: Sequence[float]) -> tuple[float, float]:
+        mean, error = seeds.over_seeds(values)
+        return mean, error * math.sqrt(len(values)) if self.has_deviations else error
+
+    @property
+    def error_name(self) -> str:
+        """What the errors are."""
+        return "standard deviation" if self.has_deviations else "standard error"
 
     def frame(self, cost: str = "") -> "pandas.DataFrame":
         """Return the grid, with each setting's :meth:`result`, contender and rank."""
@@ -182,15 +197,20 @@ class Standings:
         if self.has_totals:
             return self.result(name, axis)[:2]
         values = self.costs_to_target(name, axis)
-        return seeds.over_seeds(values) if values else (math.nan, math.nan)
+        return self._over_seeds(values) if values else (math.nan, math.nan)
 
     @functools.cached_property
-    def baseline(self) -> str:
-        """The label that gains are over: a usual baseline, or else the first one."""
+    def usual_baseline(self) -> str:
+        """The label of all-reduce or FedAvg; empty if there is neither."""
         runs = self.runs
         labelled = [x for x in runs if x.label.lower() in _BASELINES]
         named = [x for x in runs if x.settings.get("algorithm.name") in _BASELINES]
-        return (labelled or named or runs)[0].label
+        return next((run.label for run in labelled or named), "")
+
+    @property
+    def baseline(self) -> str:
+        """The label that gains are over."""
+        return self.usual_baseline or self.runs[0].label
 
     def gain(self, name: str) -> float:
         """Divide the baseline's least ``cost`` in a setting's contest by its own."""

@@ -1,0 +1,107 @@
+"""What ``--panel`` and ``--against`` put on the axes of a comparison."""
+
+import dataclasses
+import re
+from collections.abc import Sequence
+
+from bagua_jax.experiments._commands.compare_flags import CompareCommand
+from bagua_jax.experiments._reports import costs, effects, rounds, traffic
+from bagua_jax.experiments.config.messages import ConfigError, quote
+
+TRAINING = "training"
+_RESULTS = TRAINING, effects.SPEEDUP, *costs.PACES
+
+
+@dataclasses.dataclass(frozen=True)
+class Panel:
+    """The parts of ``--panel RESULT:AXIS,SECOND/FACET``; each may be empty."""
+
+    result: str  # what is drawn in place of the metric or the cost
+    axis: str  # a cost, a field, the algorithm, or a property of the network
+    second: str  # the vertical field of a heat map
+    facet: str  # the field whose values get a panel each
+
+    @classmethod
+    def read(cls, text: str) -> "Panel":
+        """Split the flag's value, and refuse parts that do not fit together."""
+        word = r"([^:,/]+)"
+        parts = re.fullmatch(rf"(?:(?:{word}:)?{word}(?:,{word}|/{word})?)?", text)
+        panel = parts and cls(*(part.strip() for part in parts.groups("")))
+        if not panel or panel.result not in ("", *_RESULTS):
+            raise ConfigError(
+                "--panel: must be AXIS, AXIS/FIELD for several panels, or FIELD,FIELD "
+                f"for a heat map, optionally after {':, '.join(_RESULTS)}:; got "
+                f"{quote(text)}. --metric chooses other results."
+            )
+        if panel.has_curves and panel.result not in ("", TRAINING):
+            raise ConfigError(
+                f"--panel: {panel.result} is one number for each run, so its axis must "
+                f"be algorithm, bandwidth, latency or a field; got {quote(text)}."
+            )
+        return panel
+
+    @property
+    def has_curves(self) -> bool:
+        """Whether the figure shows learning curves."""
+        return self.axis in ("", *costs.AXES) and not self.second
+
+
+@dataclasses.dataclass(frozen=True)
+class Axes:
+    """The costs by which the runs of one task are compared."""
+
+    drawn: Sequence[str]  # the horizontal axes of the figure
+    known: Sequence[str]  # those that the runs have
+    usual: Sequence[str]  # bytes; or uplink and downlink, if there is a server
+    links: Sequence[str]  # further columns of the table
+    notes: Sequence[str]  # why some runs lack one of these columns
+
+
+def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
+    """Read --against and --panel, and refuse axes that the runs do not have."""
+    runs = [run for setting in settings for run in setting.runs]
+    known = costs.known_axes(settings)
+    axis = Panel.read(command.panel).axis
+    usual, against = traffic.usual_costs(runs), command.against
+    if against is CompareCommand.against:  # the flag is not given
+        in_rounds = "rounds" in known and rounds.are_counted(runs)
+        against = ("rounds" if in_rounds else "steps", *usual, "seconds", "predicted")
+        if axis and "predicted" in known:  # a panel of a field shows only the first
+            against = ("predicted", *against[:-1])
+    axes = [axis] if axis in costs.AXES else [*against]
+    links = [cost for cost in traffic.COUNTS if cost in (*against, *usual, axis)]
+    unknown_links = dict.fromkeys(
+        f"The {cost} of {run.label} {'are' if cost == 'rounds' else 'is'} unknown: "
+        f"{traffic.why_unknown(run, cost)}"
+        for cost in links
+        for run in runs
+        if not traffic.count(run, cost)
+    )
+    if unknown_links and not {*axes} & {*known}:
+        raise ConfigError(next(iter(unknown_links)))
+    if not {*against} & {*known}:
+        raise ConfigError(
+            f"--against: must be among {', '.join(known)} for these runs; got "
+            f"{', '.join(command.against) or 'nothing'}. `predicted` needs --network."
+        )
+    result = Panel.read(command.panel).result
+    if (
+        result in costs.PACES
+        and "predicted" not in known
+        and axis not in effects.OF_NETWORK
+    ):
+        raise ConfigError(
+            f"--panel: {result} is predicted from counted messages, so it needs "
+            "--network and --compute, such as 10gbit and 0.05. The measured speed is "
+            "the metric steps_per_s."
+        )
+    if result == effects.SPEEDUP and command.until is None:
+        raise ConfigError(
+            "--panel: a speed-up needs a target. Give --until a value, or `end`."
+        )
+    if axis in costs.AXES and axis not in known:
+        raise ConfigError(
+            f"--panel: must be AXIS or training:AXIS, with one of {', '.join(known)}; "
+            f"got {quote(command.panel)}. `predicted` needs --network."
+        )
+    return Axes(axes, known, usual, links, [*unknown_links])

@@ -1,0 +1,110 @@
+"""Split a figure for a paper into a panel for each value of a field."""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from bagua_jax.experiments._reports import colors, effects, figures
+from bagua_jax.experiments._reports.grid import ALGORITHM, is_within
+from bagua_jax.experiments._reports.layout import Layout, parts_of
+from bagua_jax.experiments._reports.standings import Standings
+from bagua_jax.experiments.config.messages import ConfigError
+
+_MOST_PANELS = 12
+_MARGIN = 0.02
+
+
+@dataclasses.dataclass(frozen=True)
+class Facet:
+    """What one panel shows.
+
+    Attributes:
+        lines: the line of each of its settings.
+        colors: of the lines of all panels.
+    """
+
+    lines: Mapping[str, str]
+    colors: Mapping[str, str]
+
+
+class Facets:
+    """The panels of a field. A setting without the field is in all of them.
+
+    Args:
+        table: standings that show the field.
+        field: a column of their grid, or ``ALGORITHM``.
+        lines: the line of each drawn setting, as a single panel would name it.
+
+    Raises:
+        ConfigError: if the field has too many values.
+    """
+
+    def __init__(self, table: Standings, field: str, lines: Mapping[str, str]):
+        labels = table.grid.labels
+        if field == ALGORITHM:
+            titles = {name: labels[name] for name in lines}
+            lines = {k: x.removeprefix(f"{labels[k]}, ") for k, x in lines.items()}
+        else:
+            titles = effects.titles_of(table, field)
+            others = effects.lines_of(table, field)
+            lines = {name: _common(x, others[name]) for name, x in lines.items()}
+        owners = {line: labels[name] for name, line in lines.items()}
+        color = colors.of_lines(owners, table.runs)
+        self.panels = {
+            title: Facet(
+                {k: x for k, x in lines.items() if titles.get(k, title) == title}, color
+            )
+            for title in titles.values()
+        }
+        self._has_one_scale = not is_within(field, "task")
+        if len(self.panels) > _MOST_PANELS:
+            raise ConfigError(
+                f"--panel: a figure has at most {_MOST_PANELS} panels, and {field} has "
+                f"{len(self.panels)} values. Choose some, with --by {field}=A,B."
+            )
+
+    def draw(
+        self,
+        plot: Callable[[Any, Facet], None],
+        path: Path,
+        width: float,
+        layout: Layout,
+        bars: int = 0,
+    ) -> None:
+        """Write the figure; ``plot`` fills a panel, which is ``width`` inches wide."""
+        with figures.paper_panels(path, width, len(self.panels), bars) as panels:
+            for panel, (title, facet) in zip(panels, self.panels.items(), strict=True):
+                plot(panel, facet)
+                # A note on smoothing stands at the right.
+                note = panel.get_title("right")
+                name = layout.renamed(title, figures.plain_text)
+                panel.set_title(f"{name}\n" if note else name, fontsize=8, pad=3)
+            if self._has_one_scale:
+                _share_limits(panels, "x" if bars else "y", layout)
+
+
+def _common(first: str, second: str) -> str:
+    """Return the parts that two names share."""
+    return ", ".join(part for part in parts_of(first) if part in parts_of(second))
+
+
+def _share_limits(panels: list[Any], axis: str, layout: Layout) -> None:
+    """Give the results of all panels one scale."""
+    filled = [panel for panel in panels if len(panel.get_yticks())] or panels
+    if any(panel.get_yscale() == "log" for panel in filled):
+        for panel in filled:
+            if panel.get_yscale() != "log":
+                figures.scale_losses(panel, scale="log")
+                panel.autoscale(axis="y")
+                layout.apply(panel, "y")
+        filled = [panel for panel in filled if panel.get_yscale() == "log"]
+    ends = [end for panel in filled for end in getattr(panel, f"get_{axis}lim")()]
+    limits = min(ends), max(ends)
+    if axis == "y" and not layout.ylim:  # the margin of a flat panel is too small now
+        scale = filled[0].yaxis.get_transform()
+        low, high = scale.transform(limits)
+        margin = _MARGIN * (high - low)
+        limits = scale.inverted().transform([low - margin, high + margin])
+    for panel in filled:
+        panel.set(**{f"{axis}lim": limits})

@@ -1,0 +1,85 @@
+"""Keep the runs that have chosen values of a field."""
+
+import re
+from collections.abc import Sequence
+
+from bagua_jax.experiments._reports import seeds
+from bagua_jax.experiments._reports.grid import ALGORITHM, Grid, Value
+from bagua_jax.experiments.config.messages import unknown
+from bagua_jax.experiments.runs.finished import Finished
+
+
+def select(
+    runs: Sequence[Finished], by: Sequence[str]
+) -> tuple[list[Finished], tuple[str, ...]]:
+    """Apply the words of ``--by`` that have values, such as ``ratio=0.1,0.01``.
+
+    An algorithm that never has the field stays, as a baseline.
+
+    Returns:
+        The runs, in the order of ``algorithm=`` if it is given; and the other words,
+        with the fields that keep several values.
+
+    Raises:
+        ConfigError: if no run has a field, or a value of it.
+    """
+    if not any("=" in word for word in by):
+        return [*runs], (*by,)
+    groups = seeds.grouped(runs)
+    grid = Grid(groups)
+    kept = [*groups]
+    fields = []
+    for word in by:
+        field, has_values, text = word.partition("=")
+        values = [x.strip() for x in re.split(r",(?![^(]*\))", text)]
+        if not has_values:
+            fields.append(field)
+        elif field == ALGORITHM:
+            kept = _with_labels(grid, kept, values)
+        else:
+            kept = _with_values(grid, kept, field, values)
+            if len(values) > 1:
+                fields.append(field)
+    return [run for name in kept for run in groups[name]], (*fields,)
+
+
+def _with_labels(grid: Grid, names: list[str], labels: list[str]) -> list[str]:
+    by_label = seeds.by_value({name: grid.labels[name] for name in names})
+    for label in labels:
+        if label not in by_label:
+            raise unknown(f"--by {ALGORITHM}", label, by_label, "label")
+    return [name for label in dict.fromkeys(labels) for name in by_label[label]]
+
+
+def _with_values(
+    grid: Grid, names: list[str], word: str, values: list[str]
+) -> list[str]:
+    field = grid.find(word, "--by")
+    (call,) = grid.matches(word)  # the field may be its only varying argument
+    spellings = {}
+    for name in names:
+        if (value := grid.value(name, field)) is not None:
+            texts = value, grid.value(name, call), grid.formula(name, field) or value
+            spellings[name] = {*map(_normal, texts)}
+    for text in values:
+        if not any(_normal(text) in known for known in spellings.values()):
+            known = dict.fromkeys(str(grid.value(x, call)) for x in spellings)
+            raise unknown(f"--by {word}", text, known, "value")
+    wanted = {*map(_normal, values)}
+    labels = {grid.labels[name] for name in spellings}
+    return [
+        name
+        for name in names
+        if wanted & spellings.get(name, set()) or grid.labels[name] not in labels
+    ]
+
+
+def _normal(value: Value | None) -> str:
+    """Spell a value in one way, with the six digits that tables show.
+
+    >>> _normal("TopK( 1e-2 )"), _normal(4)
+    ('topk(0.01)', '4')
+    """
+    text = str(value).lower().replace(" ", "")
+    fraction = r"\d*\.\d+(e[-+]?\d+)?|\d+e[-+]?\d+"
+    return re.sub(fraction, lambda number: f"{float(number[0]):.6g}", text)

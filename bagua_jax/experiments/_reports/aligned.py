@@ -32,6 +32,7 @@ from bagua_jax.experiments._reports.figures import (
 from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments._reports.seeds import (
     in_legend,
+    on_common_steps,
 )
 from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments._reports.terminal import Table
@@ -269,6 +270,4 @@ def _curves_by_seed(own: Aligned, key: str) -> tuple[np.ndarray, np.ndarray]:
         if "accuracy" in key and steps[0] == 0 < steps[-1]:  # the untrained model
             steps, values = steps[1:], values[1:]
         curves.append((steps, values))
-    at = curves[0][0]
-    at = at[at <= min(steps[-1] for steps, _ in curves)]
-    return at, np.array([np.interp(at, *curve) for curve in curves])
+    return on_common_steps(curves)

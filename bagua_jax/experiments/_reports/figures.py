@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from bagua_jax.experiments._reports import direction
+from bagua_jax.experiments._reports import direction, seeds
 from bagua_jax.experiments._reports.layout import formula_error
 
 STYLE = str(Path(str(resources.files("bagua_jax.experiments"))) / "bagua.mplstyle")
@@ -198,14 +198,11 @@ def band(
     Few points get markers: a line alone would hide one point, and suggest a curve.
     With ``has_deviations`` the band is ± 1 standard deviation.
     """
-    mean = values.mean(0)
+    mean, error = seeds.band_over_seeds(values, has_deviations)
     dots = {"marker": "o", "markersize": 3} if len(at) <= _MAX_MARKERS else {}
     every = {"markevery": None} if dots else {}
     panel.plot(at, mean, **{**dots, **look, **every}, label=name)
     if len(values) > 1:
-        error = values.std(0, ddof=1)
-        if not has_deviations:
-            error /= math.sqrt(len(values))
         width = 3 if len(at) == 1 else 0  # the band of one point is only its edge
         shade = {"color": look["color"], "alpha": 0.2, "linewidth": width}
         panel.fill_between(at, mean - error, mean + error, **shade)

@@ -23,6 +23,7 @@ from bagua_jax.experiments._reports import (
     effect_tables,
     effects,
     opening,
+    page_curves,
     percent,
     ranking,
     result_tables,
@@ -38,6 +39,7 @@ from bagua_jax.experiments._reports.curves import (
     trailing_median,
     words,
 )
+from bagua_jax.experiments._reports.page_curves import rounded
 from bagua_jax.experiments._reports.seeds import (
     by_task,
     differences,
@@ -99,6 +101,7 @@ def write(
         color = colors.of_settings(groups)
         tuned_color = colors.of_settings(table.only(tuned.best).groups)
         for name, of_seeds in replicas.items():
+            of_seeds[0]["means"] = page_curves.of_setting(of_seeds)
             for run in of_seeds:
                 run |= common | {
                     "best": name in table.best,
@@ -207,13 +210,13 @@ def _chart_data(
         "networks": {k: _only_at(drawn, x) for k, x in timed[messages].items()},
         "loss": {
             "step": steps.tolist(),
-            "seconds": _rounded(seconds(run.timing, steps)) if run.timing else None,
-            "raw": _rounded(losses[kept]),
-            "value": _rounded(trailing_median(losses)[kept]),
+            "seconds": rounded(seconds(run.timing, steps)) if run.timing else None,
+            "raw": rounded(losses[kept]),
+            "value": rounded(trailing_median(losses)[kept]),
         },
         "judged": {
             "step": at.tolist(),
-            "seconds": _rounded(seconds(run.timing, at)) if run.timing else None,
+            "seconds": rounded(seconds(run.timing, at)) if run.timing else None,
             "metrics": {k: [r.get(k) for r in evals] for k in metrics},
         },
         "staleness": _staleness_cdf(late, most) if late and most else None,
@@ -251,7 +254,7 @@ def _staleness_cdf(late: Counter[int], most: int) -> dict[str, list[float]]:
     counts = np.array([late[step] for step in range(most + 2)], float)
     return {
         "step": steps.tolist(),
-        "share": _rounded((counts.cumsum() / counts.sum())[steps]),
+        "share": rounded((counts.cumsum() / counts.sum())[steps]),
     }
 
 
@@ -265,10 +268,6 @@ def _main_metric(runs: Sequence[Finished], better: str) -> str:
     found = [k for k in runs[0].summary if k.startswith("eval/") and _is_plotted(k)]
     found = [k for k in found if all(k in run.summary for run in runs)] or found
     return direction.stated(found[0], better)
-
-
-def _rounded(values: Iterable[float]) -> list[float]:
-    return [float(f"{value:.5g}") for value in values]
 
 
 sent = traffic.of_worker  # a released name

@@ -303,6 +303,26 @@ def over_seeds(values: Sequence[float]) -> tuple[float, float]:
     return float(np.mean(values)), float(error)
 
 
+def on_common_steps(
+    curves: Sequence[tuple[np.ndarray, np.ndarray]],
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return the first seed's steps, [k], and each seed's values there, [seeds, k].
+
+    They end with the shortest curve: a mean of the survivors would flatter a setting.
+    """
+    at = curves[0][0]
+    at = at[at <= min(steps[-1] for steps, _ in curves)]
+    return at, np.array([np.interp(at, *curve) for curve in curves])
+
+
+def band_over_seeds(
+    values: np.ndarray, has_deviations: bool = False
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return the mean of [seeds, k] and its standard error, or the deviation; [k]."""
+    deviation = values.std(0, ddof=min(1, len(values) - 1))
+    return values.mean(0), deviation / (1 if has_deviations else math.sqrt(len(values)))
+
+
 def written(mean: float, error: float = math.nan, decimals: int | None = None) -> str:
     """Format a mean; by default to the second digit of its error, or with four digits.
 

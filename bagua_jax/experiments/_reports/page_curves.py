@@ -1,0 +1,56 @@
+"""The curves of a page: for each setting, the mean over its seeds."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from bagua_jax.experiments._reports import seeds
+
+_LARGEST = 1e150  # of a diverging run; the square in an error must be finite
+_Curve = Mapping[str, Any]
+"""Lists of one length: ``step``, ``y``, and perhaps ``raw`` and ``seconds``."""
+
+
+def rounded(values: Iterable[float]) -> list[float]:
+    """Keep the digits that a plot can show."""
+    return [float(f"{value:.5g}") for value in values]
+
+
+def of_setting(runs: Sequence[Mapping[str, Any]]) -> dict[str, _Curve]:
+    """Average the curves in the page's data of some seeds, and add their ``error``."""
+    by_run = [*map(_of_run, runs)]
+    return {
+        key: _mean([curves[key] for curves in by_run])
+        for key in by_run[0]
+        if all(key in curves for curves in by_run)
+    }
+
+
+def _of_run(run: Mapping[str, Any]) -> dict[str, _Curve]:
+    judged = run["judged"]
+    curves = {key: judged | {"y": y} for key, y in judged["metrics"].items()}
+    curves["train/loss"] = run["loss"] | {"y": run["loss"]["value"]}
+    if late := run["staleness"]:
+        curves["staleness"] = late | {"y": late["share"]}
+    return {k: x for k, x in curves.items() if any(y is not None for y in x["y"])}
+
+
+def _mean(curves: Sequence[_Curve]) -> _Curve:
+    result = {}
+    for key in "y", "raw", "seconds":
+        if not all(curve.get(key) for curve in curves):
+            continue
+        steps, values = seeds.on_common_steps([_defined(x, key) for x in curves])
+        mean, error = seeds.band_over_seeds(values.clip(-_LARGEST, _LARGEST))
+        result[key] = rounded(mean)
+        if key == "y":  # a metric may differ only in its last digits
+            result = {"step": steps.tolist(), "y": mean.tolist()}
+            result["error"] = rounded(error)
+    return result
+
+
+def _defined(curve: _Curve, key: str) -> tuple[np.ndarray, np.ndarray]:
+    """Return the steps at which the curve has a value, and another list at these."""
+    kept = [y is not None for y in curve["y"]]
+    return np.array(curve["step"])[kept], np.array(curve[key], float)[kept]

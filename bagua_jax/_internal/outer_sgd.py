@@ -66,8 +66,9 @@ def _has(optimizer: Any, name: str, value: Any) -> bool:
     """
     if isinstance(optimizer, Mapping):
         return optimizer.get(name.removeprefix("outer_")) == value
-    is_number = not (callable(value) or isinstance(value, jax.core.Tracer))
-    if not (is_number and isinstance(optimizer, optax.GradientTransformation)):
+    if callable(value) or isinstance(value, jax.core.Tracer):
+        return False
+    if not isinstance(optimizer, optax.GradientTransformation):
         return False
     factor = -value if name == "outer_learning_rate" else value
     return bool(effects.multiplies_by(optimizer, factor))

@@ -11,7 +11,7 @@ import pytest
 from matplotlib.figure import Figure
 
 from bagua_jax import experiments, network, wire
-from bagua_jax.experiments._reports import costs, effects, seeds, sweep
+from bagua_jax.experiments._reports import costs, effects, page_curves, seeds, sweep
 from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments.config import ConfigError
 from bagua_jax.experiments.runs._training import sameness
@@ -498,3 +498,13 @@ def test_panels_and_values_that_cannot_be_shown_are_refused(
 ):
     with pytest.raises(ConfigError, match=message):
         compare(ratios, **options)
+
+
+def test_the_curve_of_a_page_ends_with_its_shortest_seed():
+    def seed(*losses):
+        judged = {"step": [1, 2, 3], "seconds": None, "metrics": {"eval/loss": losses}}
+        return {"judged": judged, "loss": {"value": []}, "staleness": None}
+
+    assert page_curves.of_setting([seed(3, 2, 1), seed(5, 8, None)]) == {
+        "eval/loss": {"step": [1, 2], "y": [4, 5], "error": [1, 3]}
+    }

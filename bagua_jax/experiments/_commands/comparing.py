@@ -21,6 +21,7 @@ from bagua_jax.experiments._reports import (
     seeds,
     traffic,
 )
+from bagua_jax.experiments._reports.contrasts import Contrasts
 from bagua_jax.experiments._reports.curves import have_own_models
 from bagua_jax.experiments._reports.grid import ALGORITHM, Grid, is_within
 from bagua_jax.experiments._reports.result_tables import Sheet
@@ -194,7 +195,7 @@ class Comparison:
                 f"--panel: needs two different fields; got {quote(command.panel)}."
             )
         if panel.result == effects.SPEEDUP:
-            return effect.as_gains()
+            return Contrasts(effect).as_gains()
         if effect.field and effect.cost in ("predicted", "time"):
             return effect.with_compute(self._compute.asynchronous)
         return effect

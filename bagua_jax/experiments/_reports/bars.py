@@ -28,7 +28,7 @@ def plot(
     else:
         panel.barh(rows, means, color=[color[line] for line in points["line"]])
     panel.hlines(rows, means - errors, means + errors, "#777777", linewidth=1)
-    is_log = layout.xscale == "log"
+    is_log = layout.xscale == "log" and any(means > 0)
     figures.scale_costs(panel, costs.UNITS.get(effect.quantity, ""), is_log)
     results = zip(rows, means, errors, points["fault"], strict=True)
     for row, mean, error, fault in results:

@@ -8,20 +8,21 @@ import numpy as np
 from rich.text import Text
 
 from bagua_jax.experiments._reports import costs, effects, percent, result_tables, seeds
-from bagua_jax.experiments._reports.effects import SPEEDUP, Effect
+from bagua_jax.experiments._reports.contrasts import Contrasts
+from bagua_jax.experiments._reports.effects import Effect
 from bagua_jax.experiments._reports.grid import ALGORITHM, TRAFFIC
 from bagua_jax.experiments._reports.result_tables import Sheet
 from bagua_jax.experiments._reports.standings import MISSED
 from bagua_jax.experiments._reports.terminal import Table
 
 COMMUNICATION = "communication and waiting"
-GAIN = "gain"  # a column of the CSV
 _MOST_DECIMALS = 5
 
 
 def sheet(effect: Effect, rename: Callable[[str], str] = str) -> Sheet:
     """Return the table, with the best results in bold, and the gains of costs."""
-    cells = _cells(effect)
+    contrasts = Contrasts(effect)
+    cells = _cells(effect, contrasts)
     if effect.field in (ALGORITHM, *TRAFFIC):  # methods share no values
         table = _with_a_row_per_point(effect, cells, rename)
     else:
@@ -29,11 +30,11 @@ def sheet(effect: Effect, rename: Callable[[str], str] = str) -> Sheet:
     footnotes = notes(effect)
     if any("±" in cell.plain for cell in cells):
         footnotes.append(result_tables.errors_note(effect.table))
-    if _has_gains(effect):
-        footnotes.append(f"In parentheses: the gain over {effect.reference}.")
-    if any(effect.wins):
+    if contrasts.has_gains:
+        footnotes.append(f"In parentheses: the gain over {contrasts.reference}.")
+    if any(contrasts.wins):
         footnotes.append(f"Bold: the best{result_tables.among(effect.table)}.")
-    return Sheet(table, footnotes, _records(effect))
+    return Sheet(table, footnotes, _records(effect, contrasts))
 
 
 def notes(effect: Effect) -> list[str]:
@@ -62,14 +63,8 @@ def short_text(effect: Effect, mean: float) -> str:
     return percent.text(mean, effect.table.factor)
 
 
-def _has_gains(effect: Effect) -> bool:
-    is_cost = effect.quantity not in ("", SPEEDUP, *costs.PACES)
-    return is_cost and bool(effect.field) and np.isfinite(effect.gains).sum() > 1
-
-
-def _cells(effect: Effect) -> list[Text]:
+def _cells(effect: Effect, contrasts: Contrasts) -> list[Text]:
     decimals = _common_decimals(effect)
-    has_gains = _has_gains(effect)
     results = effect.points[["mean", "error", "fault"]].itertuples(index=False)
     cells = []
     for row, (mean, error, fault) in enumerate(results):
@@ -79,9 +74,9 @@ def _cells(effect: Effect) -> list[Text]:
             text = result_tables.cost_text(effect.quantity, mean, error)
         else:
             text = percent.mean_text(effect.table.factor, mean, error, decimals)
-        if has_gains and math.isfinite(effect.gains[row]):
-            text += f" ({result_tables.gain_text(effect.gains[row])})"
-        cells.append(Text(text, "bold" if effect.wins[row] else ""))
+        if contrasts.has_gains and math.isfinite(contrasts.gains[row]):
+            text += f" ({result_tables.gain_text(contrasts.gains[row])})"
+        cells.append(Text(text, "bold" if contrasts.wins[row] else ""))
     return cells
 
 
@@ -150,11 +145,11 @@ def _parts_of_time(effect: Effect) -> dict[str, list[float]]:
     return {"compute": [*compute], COMMUNICATION: [*(effect.points["mean"] - compute)]}
 
 
-def _records(effect: Effect) -> list[dict[str, Any]]:
+def _records(effect: Effect, contrasts: Contrasts) -> list[dict[str, Any]]:
     table = effect.table
     further = _parts_of_time(effect)
-    if _has_gains(effect):
-        further[GAIN] = effect.gains
+    if contrasts.has_gains:
+        further["gain"] = contrasts.gains
     values = _values(effect)
     points = effect.points[["line", "mean", "error"]].itertuples()
     records = []

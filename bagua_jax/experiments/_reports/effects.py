@@ -10,7 +10,6 @@ from bagua_jax.experiments._reports import (
     costs,
     direction,
     percent,
-    ranking,
     rounds,
     seeds,
 )
@@ -128,104 +127,18 @@ class Effect:
             return direction.sign(self.table.metric)
         return 1 if self.quantity in (SPEEDUP, "throughput") else -1
 
-    @functools.cached_property
-    def wins(self) -> list[bool]:
-        """Whether each point is the best of its condition and value, or of one line."""
-        table = self.table
-        has_columns = self.field not in TRAFFIC and (
-            not self.field or self.points.dropna(subset="x")["line"].nunique() > 1
-        )
-        contests: dict[str, dict[str, float]] = {}
-        places = []
-        for name, x, mean in self.points[["x", "mean"]].itertuples():
-            key = repr((table.conditions[name], has_columns and x))
-            contests.setdefault(key, {})[name] = mean
-            places.append((key, name))
-        winners = {key: self._best_of(means) for key, means in contests.items()}
-        return [name in winners[key] for key, name in places]
-
-    def _best_of(self, means: Mapping[str, float]) -> list[str]:
-        """Name the settings with the best result, unless all have it."""
-        valid = [name for name, mean in means.items() if math.isfinite(mean)]
-        if not valid or (self.table.tuned_by and not self.cost):
-            return []
-        if not self.cost:
-            best = self.table.rank(valid).best
-        elif (
-            self.table.until is not None and self.field and self.quantity in costs.AXES
-        ):
-            best = self.table.cheapest(valid, self.cost)
-        else:
-            best = max(valid, key=lambda name: self.sign * means[name])
-        tied = [name for name in valid if ranking.are_same(means[name], means[best])]
-        return tied if len(tied) < len(means) else []
-
-    @functools.cached_property
-    def _is_along_lines(self) -> bool:
-        """Whether gains are over the first point of each line, and not a baseline."""
-        is_alone = len({*self.labels.values()}) == 1
-        return self.field == "workers" or (
-            is_alone and self.field not in ("", ALGORITHM)
-        )
-
-    @functools.cached_property
-    def reference(self) -> str:
-        """What the gains are over."""
-        if self._is_along_lines:
-            return f"{self.title} {next(iter(self.ticks.values()))}"
-        if len({*self.labels.values()}) == 1:
-            return next(iter(self.lines))
-        levels = self.points.loc[self.points["x"].isna(), "label"]
-        return self.table.usual_baseline or next(iter(levels), self.table.baseline)
-
-    @functools.cached_property
-    def gains(self) -> list[float]:
-        """The cost of each point's reference, divided by its own; NaN if unknown."""
-        points = self.points[["line", "x", "mean"]].itertuples()
-        return [
-            self._reference_cost(name, line, x) / mean if mean else math.nan
-            for name, line, x, mean in points
-        ]
-
-    def _reference_cost(self, name: str, line: str, x: Value) -> float:
-        """Of several settings of the baseline, the cheapest in the condition counts."""
-        if self._is_along_lines:
-            rows = self.lines[line]
-            return rows.loc[rows["x"] == next(iter(self.ticks)), "mean"].min()
-        rows = self.points
-        rows = rows.loc[(rows[["label", "line"]] == self.reference).any(axis=1)]
-        if len(rows) > 1 and self.field not in TRAFFIC:
-            rows = rows.loc[rows["x"].isna() | (rows["x"] == x)]
-        if len(rows) > 1:
-            conditions = self.table.conditions
-            rows = rows.loc[[conditions[k] == conditions[name] for k in rows.index]]
-        return rows["mean"].min()
-
-    def as_gains(self) -> "Effect":
-        """Replace the costs by their gains; errors omit that of the reference."""
-        points = self.points
-        faults = [
-            fault or ("no reference" if math.isnan(gain) else "")
-            for fault, gain in zip(points["fault"], self.gains, strict=True)
-        ]
-        errors = points["error"].to_numpy() / points["mean"] * self.gains
-        points = points.assign(mean=self.gains, error=errors.to_numpy(), fault=faults)
-        return dataclasses.replace(self, points=points, relative_to=self.reference)
-
     def with_compute(self, step: float) -> "Effect":
         """Add the compute in predicted seconds, from the mean seconds of a step."""
         parts = []
-        for name, total in self.points["mean"].items():
-            steps = (
-                1 if self.cost == "time" else self.table.result(str(name), "steps")[0]
-            )
+        for name, total in self.points[["mean"]].itertuples():
+            steps = 1 if self.cost == "time" else self.table.result(name, "steps")[0]
             compute = min(total, steps * step)  # random times may fall short of it
             parts.append(total if math.isclose(compute, total) else compute)
         return dataclasses.replace(self, points=self.points.assign(compute=parts))
 
     def only(self, lines: Mapping[str, str]) -> "Effect":
         """Keep the points of some settings, and rename their lines."""
-        points = self.points.loc[self.points.index.isin(lines)]
+        points = self.points.loc[self.points.index.isin([*lines])]
         points = points.assign(line=[lines[name] for name in points.index])
         return dataclasses.replace(self, points=points)
 

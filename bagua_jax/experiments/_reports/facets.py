@@ -99,6 +99,7 @@ def _share_limits(panels: list[Any], axis: str, layout: Layout) -> None:
                 panel.autoscale(axis="y")
                 layout.apply(panel, "y")
         filled = [panel for panel in filled if panel.get_yscale() == "log"]
+    filled = [x for x in filled if axis == "x" and x.get_xscale() == "log"] or filled
     ends = [end for panel in filled for end in getattr(panel, f"get_{axis}lim")()]
     limits = min(ends), max(ends)
     if axis == "y" and not layout.ylim:  # the margin of a flat panel is too small now

@@ -132,7 +132,7 @@ def _derived(
     if key in run.summary or source not in run.summary:
         return run
     records = [*map(dict, run.metrics)]
-    summary = run.summary | {key: None}
+    summary: dict[str, Any] = run.summary | {key: None}
     defined = [x for x in (*records, summary) if x.get(source) is not None]
     values = convert([record[source] for record in defined])
     for record, value in zip(defined, values, strict=True):

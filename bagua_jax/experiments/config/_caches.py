@@ -23,6 +23,8 @@ def command() -> object:
 @contextlib.contextmanager
 def for_a_command() -> Iterator[None]:
     """Empty the caches before a command, and after it, because they hold its data."""
+    # A task or a tracker may start another command.
+    outer = [(x, x.copy()) for x in _caches] if is_in_a_command() else []
     clear()
     opened.commands.append(command())
     try:
@@ -30,6 +32,8 @@ def for_a_command() -> Iterator[None]:
     finally:
         opened.commands.pop()
         clear()
+        for cache, entries in outer:
+            cache.update(entries)
 
 
 def is_in_a_command() -> bool:

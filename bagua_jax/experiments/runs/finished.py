@@ -287,7 +287,7 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
         reason = extras.missing(error, "experiments.frame")
         raise ModuleNotFoundError(reason, name=error.name) from None
 
-    runs = [*map(_with_plan, runs)]
+    runs = list(runs)
     table = pandas.DataFrame(
         {"run": run.folder.name, "label": run.label, **run.settings, **record}
         for run in runs
@@ -301,16 +301,6 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
     for name in "bytes", "uplink_bytes", "downlink_bytes":
         table[name] = [total for run in runs for total in _traffic(run, name)]
     return table
-
-
-def _with_plan(run: Finished) -> Finished:
-    """Add the plan that a run's algorithm has chosen to its settings."""
-    from bagua_jax.experiments.config._plans import chosen_plan  # imports jax
-
-    plan = chosen_plan(run.settings)
-    return (
-        run._replace(settings=run.settings | {"algorithm.plan": plan}) if plan else run
-    )
 
 
 def _traffic(run: Finished, name: str) -> list[float]:

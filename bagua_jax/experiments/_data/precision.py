@@ -47,8 +47,10 @@ def shapes(tree: Any) -> Any:
     """Return the shapes of data, with the dtypes that JAX gives them."""
 
     def shape(x: Any) -> jax.ShapeDtypeStruct:
-        x = x if hasattr(x, "dtype") else np.asarray(x)
+        size = np.shape(x)
+        if not hasattr(x, "dtype"):  # a number, or a loader that must not read all rows
+            x = np.asarray(x[np.arange(1)] if size else x)
         dtype = jax.dtypes.canonicalize_dtype(x.dtype, allow_extended_dtype=True)
-        return jax.ShapeDtypeStruct(x.shape, dtype)
+        return jax.ShapeDtypeStruct(size, dtype)
 
     return jax.tree.map(shape, tree)

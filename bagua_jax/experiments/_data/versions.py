@@ -37,7 +37,7 @@ class Versions:
         self._task = task
         self._config = config
         self._shapes: tuple = ()
-        with contextlib.suppress(TypeError, ValueError):  # such data cannot be traced
+        with contextlib.suppress(TypeError, ValueError, LookupError):  # not traceable
             self._shapes = precision.shapes((data.train, data.test))
         self._known: dict[object, Task] = {}
         self._keeps_weights = False

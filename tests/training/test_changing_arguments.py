@@ -58,3 +58,15 @@ def test_a_restored_state_is_donated(mesh):
     memory = loop.step.lower(restored, BATCH).compile().memory_analysis()
     assert memory.alias_size_in_bytes == restored[0].nbytes
     assert loop.step(restored, BATCH).sharding == NamedSharding(mesh, P("data"))
+
+
+def test_the_state_of_a_step_that_was_compiled_ahead_can_be_indexed(mesh):
+    def advance(w, x):
+        return jax.lax.pmean(w, "data") + x[0]
+
+    workers = bagua_jax.Workers.on(mesh, "data")
+    loop = workers.loop(lambda: jnp.zeros(3), advance, inputs=(BATCH,))
+    state = loop.init()
+    step = loop.step.lower(state, BATCH).compile()
+    state = step(step(state, BATCH), BATCH)
+    np.testing.assert_array_equal(state[1], BATCH[::2].mean(0) + BATCH[2])

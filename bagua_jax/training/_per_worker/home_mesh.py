@@ -65,24 +65,25 @@ def jit(
         shardings = shardings_of(args[0], results)
         return jax.jit(retyping, out_shardings=shardings, **options)
 
-    def apply(method: str, args: tuple) -> Any:
+    def apply(args: tuple) -> Any:
         leaves, structure = jax.tree.flatten(args)
         if meshes.is_traced(leaves) or debugging.is_on():
-            return getattr(general, method)(*args)
+            return general(*args)
         if (placed := meshes.moved(leaves, home)) is not leaves:
             args = structure.unflatten(placed)
         with jax.set_mesh(mesh):
             types = tuple(map(jax.typeof, placed))
             if (program := programs.get((structure, types))) is None:
                 program = programs[structure, types] = program_for(args, types)
-            return getattr(program, method)(*args)
+            return program(*args)
 
     def call(*args):
-        return meshes.moved(meshes.finished(apply("__call__", args), mesh), home)
+        return meshes.moved(meshes.finished(apply(args), mesh), home)
 
     for function in (retyping, call):
         function.__name__ = general.__name__
         function.__doc__ = general.__doc__
-    call.lower = lambda *args: apply("lower", args)  # type: ignore[attr-defined]
-    call.trace = lambda *args: apply("trace", args)  # type: ignore[attr-defined]
+    # A step that the user compiles returns arrays with automatic axes, as promised.
+    call.lower = general.lower  # type: ignore[attr-defined]
+    call.trace = general.trace  # type: ignore[attr-defined]
     return call

@@ -14,6 +14,7 @@ from bagua_jax import experiments, network, wire
 from bagua_jax.experiments._reports import costs, effects, page_curves, seeds, sweep
 from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments.config import ConfigError
+from bagua_jax.experiments.config.sweep import grid_of
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks.data import shard
@@ -508,3 +509,14 @@ def test_the_curve_of_a_page_ends_with_its_shortest_seed():
     assert page_curves.of_setting([seed(3, 2, 1), seed(5, 8, None)]) == {
         "eval/loss": {"step": [1, 2], "y": [4, 5], "error": [1, 3]}
     }
+
+
+def test_one_client_is_not_the_share_of_all_clients(lab, compare):
+    path = lab.config(where="simulate", algorithms=["fedavg(local_steps=2)"], steps=2)
+    words = "sweep", path, "--output", str(lab.root / "runs"), "--grid"
+    with pytest.warns(UserWarning, match="1 is one client"):
+        grid_of(experiments.config.load(path), ["participation=0.5,1"])
+    assert lab.main(*words, "participation=1,1.0")[0] == 0
+    seen = compare(experiments.load(lab.root / "runs"), panel="participation")
+    assert {x.get_text() for x in seen.panel.get_xticklabels()} == {"1", "1 client"}
+    assert sorted(run.run.taking for run in seen.kept) == [1, 4]

@@ -66,6 +66,7 @@ class Grid:
             for name, row in zip(self._runs, opened, strict=True)
         }
         _write_mappings_as_calls([*rows.values()])
+        _name_counts_of_clients([*rows.values()])
         for names in self._by_label.values():
             _name_unset([rows[name] for name in names])
         return rows
@@ -293,6 +294,14 @@ def _write_mappings_as_calls(rows: Sequence[dict[str, Value]]) -> None:
                 row.setdefault(
                     section, f"{name}({', '.join(given)})".removesuffix("()")
                 )
+
+
+def _name_counts_of_clients(rows: Sequence[dict[str, Value]]) -> None:
+    """Keep a participation of 1 client from passing for the share 1.0."""
+    if any(isinstance(row.get("participation"), float) for row in rows):
+        for row in rows:
+            if isinstance(count := row.get("participation"), int):
+                row["participation"] = "1 client" if count == 1 else f"{count} clients"
 
 
 def _name_unset(rows: Sequence[dict[str, Value]]) -> None:

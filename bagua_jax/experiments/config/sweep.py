@@ -19,6 +19,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig
 from bagua_jax.experiments.config._overrides import (
@@ -146,7 +147,15 @@ def grid_of(config: ExperimentConfig, flags: Iterable[str] = ()) -> dict[str, An
     Raises:
         ConfigError: if one of them is not a mapping from fields to values.
     """
-    return _by_path(config.sweep or {}) | parse_grid(flags)
+    grid = _by_path(config.sweep or {}) | parse_grid(flags)
+    if "participation" in grid:
+        cohorts = [*map(repr, values(grid["participation"], "participation"))]
+        has_shares = any(cohort.startswith("0.") for cohort in cohorts)
+        if has_shares and "1" in cohorts and "1.0" not in cohorts:
+            warn(
+                "participation: 1 is one client. For all clients, write the share 1.0."
+            )
+    return grid
 
 
 def for_algorithm(

@@ -240,6 +240,8 @@ def _unreadable_of_0_8(run: Run, accepted: str) -> Run | None:
 
 def _is_stored_as(run: Run, found: Stored) -> bool:
     """Return whether a stored run is the given one, perhaps with earlier defaults."""
+    if run.taking != found.run.taking:  # participation 1 and 1.0 are equal numbers
+        return False
     given = _arguments.of(run.algorithm.arguments).given
     earlier = _arguments.of(found.run.algorithm.arguments).earlier
     return run.identity == found.run.identity or (

@@ -37,7 +37,8 @@ def of(run: Run) -> list[Run]:
 
 
 def _are_alike(a: Run, b: Run) -> bool:
-    return a.identity == b.identity and meanings.of(a) == meanings.of(b)
+    is_alike = a.identity == b.identity and a.taking == b.taking  # as in folders.find
+    return is_alike and meanings.of(a) == meanings.of(b)
 
 
 def has_progress(folder: Path) -> bool:

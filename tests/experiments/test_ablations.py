@@ -312,6 +312,13 @@ def test_a_real_sweep_shows_its_field_and_the_bandwidth(lab, figures, compare):
     assert [bar.get_width() for bar in bars] == pytest.approx([0.5, step])
     (bar,) = compare([run], panel="throughput:algorithm", **options).panel.patches
     assert bar.get_width() == pytest.approx(4 * run.run.batch_size / (0.5 + step))
+    (bar,) = compare([run], panel="efficiency:algorithm", **options).panel.patches
+    assert bar.get_width() == pytest.approx(0.5 / (0.5 + step))
+    options = {"compute": 0.5, "until": "step", "network": ["1gbit", "5mbit@2ms"]}
+    seen = compare([run], panel="network", **options)
+    ((slow, fast),) = ([y for _, y in line] for line in seen.lines.values())
+    assert [slow, fast] == pytest.approx([0.5 + step, 0.5], abs=1e-3)
+    assert seen.kept == [run]
 
     # With stragglers, a worker of the ring waits only for its two neighbours.
     options = {"until": "end", "network": "1gbit", "against": "predicted"}
@@ -520,3 +527,20 @@ def test_one_client_is_not_the_share_of_all_clients(lab, compare):
     seen = compare(experiments.load(lab.root / "runs"), panel="participation")
     assert {x.get_text() for x in seen.panel.get_xticklabels()} == {"1", "1 client"}
     assert sorted(run.run.taking for run in seen.kept) == [1, 4]
+
+
+def test_gains_are_over_the_named_algorithm_or_else_the_all_reduce(made, compare):
+    exact = made(4, {"algorithm.name": "gradient_allreduce"}, "FedSGD")
+    runs = [made(1, {}, "fedavg"), exact]
+    seen = compare(runs, by="algorithm", until=4)
+    assert [x["gain in steps over FedSGD"] for x in seen.rows] == ["4", "1"]
+    seen = compare(runs, by=["algorithm", "algorithm=fedavg,FedSGD"], until=4)
+    assert [x["gain in steps over fedavg"] for x in seen.rows] == ["1", "0.25"]
+
+
+def test_costs_may_be_those_of_an_epoch(made, compare):
+    run = made(1, {})._replace(timing=[{"step": 4, "seconds": 6.0}])
+    with pytest.raises(ConfigError, match="count no epochs"):
+        compare([run], until="epoch")
+    run.summary["epochs"] = 0.5
+    assert compare([run], until="epoch").rows[0]["measured s per epoch"] == "12"

@@ -33,10 +33,15 @@ def execute(
     from bagua_jax.experiments._commands import comparing
     from bagua_jax.experiments._reports import selection
 
-    selected, by = selection.select(found, command.by)
+    copies = [(x, run) for run in found for x in _on_networks(run, command._networks)]
+    origins = {id(copy.settings): id(run) for copy, run in copies}
+    baseline = selection.first_label(command.by)
+    selected, by = selection.select([copy for copy, _ in copies], command.by)
     command = dataclasses.replace(command, by=by)
     tasks = comparing.by_task(command, selected)
-    comparisons = [comparing.Comparison(command, *task) for task in tasks.items()]
+    comparisons = [
+        comparing.Comparison(command, *task, baseline) for task in tasks.items()
+    ]
     if command.layout.legend:
         names = (name for comparison in comparisons for name in comparison.names)
         command.layout.require_names([*(run.label for run in found), *names])
@@ -51,5 +56,11 @@ def execute(
         comparison.tabulate(tables)
         comparison.figure.show(figure)
     # These are copies with further or scaled numbers, which share the settings.
-    kept = {id(run.settings) for each in comparisons for run in each.runs}
-    return [run for run in found if id(run.settings) in kept]
+    kept = {origins[id(run.settings)] for each in comparisons for run in each.runs}
+    return [run for run in found if id(run) in kept]
+
+
+def _on_networks(run: "Finished", networks: Sequence[str]) -> "list[Finished]":
+    """Copy a run for each network; several are a field of its settings."""
+    fields = [{"network": name} for name in networks] if networks[1:] else [{}]
+    return [run._replace(settings=run.settings | field) for field in fields]

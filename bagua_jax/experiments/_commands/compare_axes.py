@@ -56,6 +56,16 @@ class Axes:
     links: Sequence[str]  # further columns of the table
     notes: Sequence[str]  # why some runs lack one of these columns
 
+    def first_cost(self, per: str) -> str:
+        """Return the cost that gives gains; ``per`` is the axis that divides costs."""
+        if per and per not in self.known:
+            raise ConfigError(
+                f"--until: these runs count no {per}. Use `step` or `end`."
+            )
+        axes = [axis for axis in (*self.drawn, *self.known) if axis in self.known]
+        lengths = ("steps", "epochs", per) if per else ()  # equal for all methods
+        return next((axis for axis in axes if axis not in lengths), axes[0])
+
 
 def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
     """Read --against and --panel, and refuse axes that the runs do not have."""
@@ -66,7 +76,7 @@ def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
     if against is CompareCommand.against:  # the flag is not given
         in_rounds = "rounds" in known and rounds.are_counted(runs)
         against = ("rounds" if in_rounds else "steps", *usual, "seconds", "predicted")
-        if axis and "predicted" in known:  # a panel of a field shows only the first
+        if (axis or command.by) and "predicted" in known:  # these show only the first
             against = ("predicted", *against[:-1])
     axes = [axis] if axis in costs.AXES else [*against]
     links = [cost for cost in traffic.COUNTS if cost in (*against, *usual, axis)]

@@ -17,6 +17,7 @@ from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._commands import base, process
 from bagua_jax.experiments._commands import compare as compare_command
 from bagua_jax.experiments._commands.compare import CompareCommand
+from bagua_jax.experiments._reports.costs import SPANS
 from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments.config import _keywords, check_value
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
@@ -141,12 +142,13 @@ def _read(name: str, value: Any) -> Any:
             if len(several) != 2:
                 raise ConfigError(f"{name}: must be two numbers; got {quote(value)}.")
             return tuple(check_value(x, float, name) for x in several)
-        case "panel":
+        case "panel" | "network":
             return ",".join(check_value(x, str, name) for x in several)
         case "compute":
             return value if isinstance(value, str) else check_value(value, float, name)
         case "until":
-            return value if value == "end" else check_value(value, float, name)
+            is_word = isinstance(value, str) and value in SPANS
+            return value if is_word else check_value(value, float, name)
         case "parameters":
             return str(value)
     return check_value(value, _TYPES[name], name)

@@ -56,6 +56,7 @@ class Figure:
         self._effect = effect
         self._against = against
         self._title = title
+        self._network = "" if command._networks[1:] else command.network
         self._panel = Panel.read(command.panel)
         self._maps = (
             HeatMaps(effect, split_by) if effect and self._panel.second else None
@@ -115,7 +116,7 @@ class Figure:
 
     def _draw(self, path: Path) -> None:
         command, axis = self._command, self._panel.axis
-        network, width, layout = command.network, command.width, command.layout
+        network, width, layout = self._network, command.width, command.layout
         if self._maps:
             self._maps.draw(path, width, layout)
         elif self._facets:
@@ -159,7 +160,7 @@ class Figure:
         elif facet:
             settings = self._table.settings
             curves = [settings[k]._replace(name=x) for k, x in facet.lines.items()]
-            options = command.network, command.layout, self._style(facet)
+            options = self._network, command.layout, self._style(facet)
             aligned.plot(panel, curves, self._key, self._panel.axis, *options)
 
 

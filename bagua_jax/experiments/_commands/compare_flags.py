@@ -1,5 +1,7 @@
 """The flags of ``bagua-jax compare``."""
 
+import os
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,7 +44,7 @@ class CompareCommand:
             the default has `uplink` and `downlink` in place of `bytes`.
         network: Also predict the training time on a network: a bandwidth per node such
             as 100mbit, with a latency 100mbit@5ms, a preset, or a file; see
-            docs/networks.md.
+            docs/networks.md. Several, as in 1gbit,10gbit, make `network` a field.
         compute: Compute time of a step on the predicted machine, in seconds. A+B adds
             stragglers: an exponential time with mean B for each worker and step.
         cluster: NODESxGPUS such as 4x8: the nodes of the runs' workers. By default as
@@ -58,7 +60,8 @@ class CompareCommand:
             and best_accuracy are derived. accuracy:sd shows standard deviations over
             seeds, in place of standard errors.
         until: Show the cost of reaching this value of the metric, instead of the best
-            value that all runs reached. `end` shows the totals and their gains.
+            value that all runs reached. `end` shows the totals and their gains;
+            `epoch`, `round` and `step` show the mean costs of one.
         figure: File for the figure: PNG, SVG or PDF. By default compare.png in the
             first folder. Figures of further tasks are numbered.
         every: Draw every setting. By default, a figure with more than eight settings
@@ -77,7 +80,8 @@ class CompareCommand:
             Two fields, such as ratio,learning_rate, give a heat map for each algorithm.
             `algorithm` gives bars, and rounds/sharding a panel for each sharding.
             speedup:workers shows the gain in the cost to --until. time:algorithm and
-            throughput:workers show predicted seconds per step and samples per second.
+            throughput:workers show predicted seconds per step and samples per second,
+            and efficiency:workers the share of compute in that time.
         width: Width of a panel in inches.
         layout: Scales, limits and labels of the figure.
         better: Which values of the metric are better. By default its name decides.
@@ -86,7 +90,8 @@ class CompareCommand:
             has methods as rows, and the values of the first field as columns. With
             `algorithm` it has each row's gain over gradient_allreduce or fedavg, or
             else over the first algorithm. ratio=0.1 and algorithm=fedavg,scaffold keep
-            only these values, and baselines without the field.
+            only these values, and baselines without the field. Gains are then over the
+            first of these algorithms.
     """
 
     runs: Annotated[
@@ -98,7 +103,7 @@ class CompareCommand:
     cluster: str = ""
     parameters: str = ""
     metric: str = ""
-    until: float | Literal["end"] | None = None
+    until: float | Literal["end", "epoch", "round", "step"] | None = None
     figure: Path | None = None
     every: bool = False
     best: bool = False
@@ -133,6 +138,15 @@ class CompareCommand:
                 "--figure: must end in .png, .svg or .pdf, got "
                 f"{quote(str(self.figure))}."
             )
+
+    @property
+    def _networks(self) -> list[str]:
+        """The names in ``network``; one empty name if there is none."""
+        if os.path.isfile(os.path.expanduser(self.network)):
+            return [self.network]
+        # In "2,5 Gbit/s" the comma is a decimal one.
+        names = re.findall(r"(?:(?<![\w.])\d+,\d|[^,])+", self.network)
+        return [*dict.fromkeys(name.strip() for name in names)] or [""]
 
     def _show(self, path: Path, draw: Callable[[Path], None]) -> None:
         """Show a written figure, where that is possible; ``draw`` writes it again."""

@@ -30,7 +30,7 @@ from bagua_jax.experiments.config import _flags
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
-from bagua_jax.network import ShiftedExponential
+from bagua_jax.network import ShiftedExponential, _rates
 
 _DEVIATION = ":sd"  # after the name of --metric
 _USUAL_NETWORK = "10gbit"  # of a panel of the bandwidth or the latency
@@ -58,8 +58,15 @@ class Comparison:
         ConfigError: if the runs lack a metric, a field or a cost that a flag names.
     """
 
-    def __init__(self, command: CompareCommand, task: str, runs: Sequence[Finished]):
-        has_totals = command.until == "end"
+    def __init__(
+        self,
+        command: CompareCommand,
+        task: str,
+        runs: Sequence[Finished],
+        baseline: str,
+    ):
+        has_totals = isinstance(command.until, str)
+        per = costs.SPANS.get(str(command.until), "")
         self._until = None if isinstance(command.until, str) else command.until
         self._is_by_algorithm = ALGORITHM in command.by
         self._has_gains = has_totals or self._is_by_algorithm
@@ -81,17 +88,17 @@ class Comparison:
         metric = metrics.find(runs, name, command.better)
         if lacking := {x.label for x in runs} - {x.label for x in metric.runs}:
             base.console().print(f"{', '.join(sorted(lacking))} did not record {name}.")
-        settings = costs.align(
-            self._placed(metric.runs), command.network, self._compute
-        )
+        settings = self._aligned(metric.runs)
         self._axes = compare_axes.choose(command, settings)
         self._table = Standings.of(
             settings,
             direction.stated(metric.key, command.better),
             until=self._until,
             has_totals=has_totals,
+            per=per,
+            stated_baseline=baseline,
             has_deviations=command.metric.endswith(_DEVIATION),
-            cost=next(axis for axis in self._axes.drawn if axis in self._axes.known),
+            cost=self._axes.first_cost(per),
             tuned_by="" if self._is_goal(metric) else metrics.find(runs, "").key,
         )
         by = (
@@ -125,13 +132,30 @@ class Comparison:
             title=self._title,
         )
 
-    def _placed(self, runs: Sequence[Finished]) -> list[Finished]:
+    def _aligned(self, runs: Sequence[Finished]) -> list[costs.Aligned]:
+        """Group the runs, and predict the time of each on its network."""
+        networks = self._command._networks
+        compute = self._compute
+
+        def network_of(run: Finished) -> str:
+            return run.settings.get("network", networks[0])
+
+        placed = []
+        for name in networks:
+            if there := [run for run in runs if network_of(run) == name]:
+                placed += self._placed(there, name)
+        settings = costs.align(placed)
+        if not any(networks):
+            return settings
+        return [costs.timed(x, network_of(x.runs[0]), compute) for x in settings]
+
+    def _placed(self, runs: Sequence[Finished], network: str) -> list[Finished]:
         """Put the runs on the stated nodes, and scale their messages."""
         command = self._command
         cluster = _flags.parse_cluster(command.cluster)[:2] if command.cluster else None
         runs = sorted(runs, key=lambda run: run.label != seeds.BASELINE)
         runs = traffic.with_links_of_other_seeds(runs)
-        runs = traffic.on_same_nodes(runs, cluster, command.network)
+        runs = traffic.on_same_nodes(runs, cluster, network)
         return traffic.for_parameters(runs, self._size) if self._size else runs
 
     @property
@@ -194,11 +218,12 @@ class Comparison:
             raise ConfigError(
                 f"--panel: needs two different fields; got {quote(command.panel)}."
             )
+        is_predicted = effect.field and effect.cost in ("predicted", *costs.PACES)
+        if is_predicted and len(command._networks) == 1:
+            effect = dataclasses.replace(effect, network=command.network)
         if panel.result == effects.SPEEDUP:
             return Contrasts(effect).as_gains()
-        if effect.field and effect.cost in ("predicted", "time"):
-            return effect.with_compute(self._compute.asynchronous)
-        return effect
+        return effect.with_compute() if is_predicted else effect
 
     def _on_axis(self, cost: str) -> effects.Effect:
         command, table, axis = self._command, self._table, self._panel.axis
@@ -270,7 +295,7 @@ class Comparison:
             printed, written = self._rows(is_wide)
             return [printed], written
         paper = effect_tables.sheet(effect, self._command.layout.renamed)
-        if effect.cost in ("predicted", *costs.PACES):
+        if {effect.cost, self._panel.axis} & {"predicted", *costs.PACES}:
             network = self._command.network if effect.field else f"each {effect.title}"
             paper.notes.extend(self._prediction_notes(network))
         if not effect.field:
@@ -320,9 +345,13 @@ class Comparison:
         return printed, written
 
     def _prediction_notes(self, network: str) -> list[str]:
+        if len(networks := self._command._networks) > 1:
+            network = " and ".join(map(_rates.described, networks))
         caption = clock.caption(
             network, self._compute.asynchronous, self._size, self.runs
         )
+        if self._compute.asynchronous:
+            caption += " The time to compress is not included."
         if self._compute.scale:
             caption += (
                 " Compute times are random, and workers wait for their senders in the "

@@ -241,7 +241,11 @@ def _label_axis(
     panel: Any, aligned: Sequence[Aligned], axis: str, between: str, layout: Layout
 ) -> None:
     name = rounds.worded(AXES[axis], (own.runs[0] for own in aligned))
-    panel.set_xlabel(name + f" on {between}" * (axis == "predicted"))
+    panel.set_xlabel(
+        f"{name} on {between}" if between and axis == "predicted" else name
+    )
+    if axis in ("steps", "rounds"):
+        panel.locator_params("x", integer=True)
     if axis == "bytes":
         panel.set_xlabel(traffic.axis([own.runs[0] for own in aligned]))
     scale_costs(panel, costs.UNITS.get(axis, ""), _is_logarithmic(axis, layout))

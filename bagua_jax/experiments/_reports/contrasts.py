@@ -56,10 +56,12 @@ class Contrasts:
     @functools.cached_property
     def _is_along_lines(self) -> bool:
         """Whether gains are over the first point of each line, and not a baseline."""
-        is_alone = len({*self.effect.labels.values()}) == 1
-        return self.effect.field == "workers" or (
-            is_alone and self.effect.field not in ("", ALGORITHM)
-        )
+        effect = self.effect
+        if effect.field in ("", ALGORITHM):
+            return False
+        is_alone = len({*effect.labels.values()}) == 1
+        has_first = effect.is_ordered or len(effect.lines) == 1
+        return effect.field == "workers" or (is_alone and has_first)
 
     @functools.cached_property
     def reference(self) -> str:

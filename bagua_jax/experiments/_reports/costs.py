@@ -39,8 +39,13 @@ USUAL_AXES = tuple(axis for axis in AXES if axis not in traffic.COUNTS)
 PACES = {
     "time": "predicted seconds per step",
     "throughput": "predicted samples per second",
+    "efficiency": "predicted scaling efficiency",
 }
-"""Means over a whole run. The samples are those of all workers."""
+"""Means over a whole run. Samples are of all workers; efficiency is compute over time."""
+COMPUTE = "compute"
+"""An axis for the part of the predicted seconds in which workers compute."""
+SPANS = {"end": "", "epoch": "epochs", "round": "rounds", "step": "steps"}
+"""The words of ``--until``, and the axis by which each divides the costs of a run."""
 UNITS = {"bytes": "B", "seconds": "s", "predicted": "s", "time": "s"}
 UNITS |= dict.fromkeys(traffic.LINKS, "bit")
 
@@ -96,6 +101,10 @@ def timed(
         if (ends := clock.seconds(run.summary, run.run)) is not None:
             steps = np.arange(len(ends))
             of_run["predicted"] = functools.partial(np.interp, xp=steps, fp=ends)
+            alone = compute.asynchronous * steps
+            # Random times may fall short of their mean, and sums are rounded.
+            alone = np.where(alone < (1 - 1e-9) * ends, alone, ends)
+            of_run[COMPUTE] = functools.partial(np.interp, xp=steps, fp=alone)
     return setting._replace(axes=axes)
 
 
@@ -107,19 +116,27 @@ def after(setting: Aligned, axis: str, steps: Sequence[float]) -> list[float]:
     return [float(axes[axis](np.array([step], float))[0]) for axes, step in pairs]
 
 
-def pace(setting: Aligned, kind: str) -> list[float]:
-    """Return one of :data:`PACES` for each seed; empty if it is unknown."""
+def total(setting: Aligned, axis: str, per: str = "") -> list[float]:
+    """Return each seed's whole cost, or its ratio to another; empty if unknown."""
     steps = [run.summary["steps"] for run in setting.runs]
-    totals = after(setting, "predicted", steps)
-    if not totals:
-        return []
-    seconds = np.divide(totals, steps)
+    totals = after(setting, axis, steps)
+    if not (per and totals):
+        return totals
+    units = after(setting, per, steps)
+    return np.divide(totals, units).tolist() if units and all(units) else []
+
+
+def pace(setting: Aligned, kind: str, clock: str = "predicted") -> list[float]:
+    """Return one of :data:`PACES` for each seed, in seconds of the axis ``clock``."""
     if kind == "time":
-        return seconds.tolist()
+        return total(setting, clock, "steps")
+    if kind == "efficiency":
+        return total(setting, COMPUTE, clock)
+    speeds = total(setting, "steps", clock)
     run = setting.runs[0].run
-    if isinstance(run.batch_size, str) or run.local_epochs or not seconds.all():
+    if not speeds or isinstance(run.batch_size, str) or run.local_epochs:
         return []
-    return (run.taking * run.batch_size * run.accumulate / seconds).tolist()
+    return [run.taking * run.batch_size * run.accumulate * speed for speed in speeds]
 
 
 def headers(runs: Sequence[Finished]) -> dict[str, str]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from bagua_jax.experiments._reports import colors, costs, figures
-from bagua_jax.experiments._reports.effects import Effect
+from bagua_jax.experiments._reports.effects import SPEEDUP, Effect
 from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments._reports.standings import DIVERGED, MISSED
 
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 _DEFAULT = Layout()
 _MARKS = {DIVERGED: "x", MISSED: r"$\uparrow$"}
+_IDEAL = {"linestyle": ":", "color": "#777777"}
 _MARK_HEIGHT = 0.045  # of a row of marks, as a share of the panel
 _TICK_LETTERS = 44  # that fit side by side below a panel
 
@@ -59,8 +60,14 @@ def plot(
             failed[color[line]] = rows.query("fault != ''")
     if effect.relative_to and effect.field == "workers" and not effect.table.has_totals:
         workers = np.geomspace(effect.numbers[0], effect.numbers[-1])
-        panel.plot(workers, workers / workers[0], ":", color="#777777", label="linear")
-    is_scaling = effect.field == "workers" and effect.cost and effect.sign > 0
+        panel.plot(workers, workers / workers[0], **_IDEAL, label="linear")
+    if "ideal" in effect.points and effect.field == "workers":
+        ideal = effect.points.groupby("x")["ideal"].max().dropna()
+        panel.plot([*ideal.index], [*ideal], **_IDEAL, label="ideal")
+    is_scaling = effect.field == "workers" and effect.quantity in (
+        SPEEDUP,
+        "throughput",
+    )
     is_like_x = is_scaling and layout.yscale == "auto"  # linear scaling looks straight
     _label_results(panel, effect, scale if is_like_x else layout.yscale)
     _label_values(panel, effect, scale)

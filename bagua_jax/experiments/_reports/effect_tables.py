@@ -31,7 +31,10 @@ def sheet(effect: Effect, rename: Callable[[str], str] = str) -> Sheet:
     if any("±" in cell.plain for cell in cells):
         footnotes.append(result_tables.errors_note(effect.table))
     if contrasts.has_gains:
-        footnotes.append(f"In parentheses: the gain over {contrasts.reference}.")
+        reference = contrasts.reference
+        if [*effect.labels.values()].count(reference) > 1:
+            reference = f"the cheapest {reference}{result_tables.among(effect.table)}"
+        footnotes.append(f"In parentheses: the gain over {reference}.")
     if any(contrasts.wins):
         footnotes.append(f"Bold: the best{result_tables.among(effect.table)}.")
     return Sheet(table, footnotes, _records(effect, contrasts))
@@ -56,11 +59,11 @@ def short_text(effect: Effect, mean: float) -> str:
     """Format a result without its error, for a figure."""
     if effect.relative_to:
         return result_tables.gain_text(mean)
-    if effect.cost:
+    if effect.cost and (mean >= 1 or effect.cost in costs.UNITS):
         return effects.with_prefix(
             float(f"{mean:.3g}"), costs.UNITS.get(effect.cost, "")
         )
-    return percent.text(mean, effect.table.factor)
+    return percent.text(mean, None if effect.cost else effect.table.factor)
 
 
 def _cells(effect: Effect, contrasts: Contrasts) -> list[Text]:

@@ -3,8 +3,9 @@
 import dataclasses
 import functools
 import math
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping, Sequence
+from statistics import fmean
+from typing import TYPE_CHECKING, Any
 
 from bagua_jax.experiments._reports import (
     costs,
@@ -46,13 +47,14 @@ class Effect:
         table: the standings that chose the settings; of many networks, the first.
         points: rows of ``Standings.frame``, with their ``line`` and their value ``x``.
             A line without the field has one row, whose ``x`` is missing. Predicted
-            seconds may have their part ``compute``.
+            seconds may have their part ``compute``, and speeds their ``ideal``.
         title: the name of the field.
         ticks: the text of each value, in the order of the axis.
         cost: as in ``Standings.result``; empty for the final metric.
         field: a column of the grid, or ``ALGORITHM``; empty for the network.
         unit: of the values, if they have one.
         relative_to: the reference, if the results are gains in place of costs.
+        network: of predicted results, if they have one.
     """
 
     table: Standings
@@ -63,6 +65,7 @@ class Effect:
     field: str = ""
     unit: str = ""
     relative_to: str = ""
+    network: str = ""
 
     @functools.cached_property
     def lines(self) -> dict[str, "pandas.DataFrame"]:
@@ -100,6 +103,10 @@ class Effect:
     @property
     def measure(self) -> str:
         """The name of the results, such as ``steps to test accuracy 90%``."""
+        return f"{self._result} on {self.network}" if self.network else self._result
+
+    @property
+    def _result(self) -> str:
         table = self.table
         if not self.cost:
             return f"final {words(table.metric)}".replace("final best ", "best ")
@@ -110,6 +117,8 @@ class Effect:
             cost = cost.removesuffix("s") + "seconds"
         if self.relative_to:
             cost = f"speed-up over {self.relative_to}, in {cost}"
+        if table.per:
+            return f"{cost} per {table.per.removesuffix('s')}"
         if table.until is None:
             return f"{cost} of the whole run"
         target = percent.mean_text(table.factor, table.until)
@@ -125,16 +134,21 @@ class Effect:
         """1 if higher results are better, else -1."""
         if not self.cost:
             return direction.sign(self.table.metric)
-        return 1 if self.quantity in (SPEEDUP, "throughput") else -1
+        return 1 if self.quantity in (SPEEDUP, "throughput", "efficiency") else -1
 
-    def with_compute(self, step: float) -> "Effect":
-        """Add the compute in predicted seconds, from the mean seconds of a step."""
-        parts = []
-        for name, total in self.points[["mean"]].itertuples():
-            steps = 1 if self.cost == "time" else self.table.result(name, "steps")[0]
-            compute = min(total, steps * step)  # random times may fall short of it
-            parts.append(total if math.isclose(compute, total) else compute)
-        return dataclasses.replace(self, points=self.points.assign(compute=parts))
+    def with_compute(self) -> "Effect":
+        """Add the predicted results without communication and waiting."""
+        alone = []
+        for name, fault in self.points[["fault"]].itertuples():
+            if self.cost in costs.PACES and not fault:
+                paces = costs.pace(self.table.settings[name], self.cost, costs.COMPUTE)
+                alone.append(fmean(paces) if paces else math.nan)
+            else:
+                alone.append(
+                    math.nan if fault else self.table.result(name, costs.COMPUTE)[0]
+                )
+        column = "ideal" if self.sign > 0 else "compute"
+        return dataclasses.replace(self, points=self.points.assign(**{column: alone}))
 
     def only(self, lines: Mapping[str, str]) -> "Effect":
         """Keep the points of some settings, and rename their lines."""
@@ -170,9 +184,19 @@ def of_field(table: Standings, field: str, cost: str = "") -> Effect:
         if field in TRAFFIC:
             text = with_prefix(float(x), TRAFFIC[field])
         ticks[x] = table.grid.formula(str(name), field) or text
-    ticks = {x: ticks[x] for x in sorted(ticks, key=seeds.natural_order)}
+    ticks = {x: ticks[x] for x in sorted(ticks, key=_order_of(field))}
     title = rounds.worded(table.grid.title(field), table.runs)
     return Effect(table, points, title, ticks, cost, field, TRAFFIC.get(field, ""))
+
+
+def _order_of(field: str) -> Callable[[Value], list[Any]]:
+    """Return the key that sorts a field's values; 100mbit comes before 1gbit."""
+
+    def by_bandwidth(name: Value) -> list[Any]:
+        link = _rates.link_of(str(name))
+        return [link.bandwidth if link else math.inf, *seeds.natural_order(name)]
+
+    return by_bandwidth if field == "network" else seeds.natural_order
 
 
 def of_algorithms(table: Standings, cost: str = "") -> Effect:
@@ -186,7 +210,7 @@ def titles_of(table: Standings, field: str) -> dict[str, str]:
     """Describe the field of each setting that has it, in the order of its values."""
     grid = table.grid
     values = {name: grid.value(name, field) for name in table.settings}
-    order = {k: seeds.natural_order(x) for k, x in values.items() if x is not None}
+    order = {k: _order_of(field)(x) for k, x in values.items() if x is not None}
     return {x: grid.said(x, field) for x in sorted(order, key=order.__getitem__)}
 
 

@@ -236,6 +236,8 @@ def scale_losses(panel: Any, metric: str = "", scale: str = "auto") -> None:
             _end_above_rounding(panel, values.max())
         if decades < 4:
             _set_log_ticks(panel.yaxis, ticker.FormatStrFormatter("%g"), decades < 3)
+        if decades < 1.3:
+            panel.locator_params("y", subs=(1, 1.5, 2, 3, 5, 7))
 
 
 def _end_above_rounding(panel: Any, top: float) -> None:

@@ -211,7 +211,7 @@ class Grid:
         if len(fitting) == 1:
             match _parts(fitting[0], self.fields):
                 case [part] if self.covers(part, fitting[0]):
-                    return part
+                    return part.removesuffix(".name")
             return fitting[0]
         listed = ", ".join(self.fields) or "none (a sweep varies them)"
         fault = "is not a field that varies between these runs"

@@ -147,8 +147,10 @@ def of_costs(
 
 
 def _cost_headers(table: Standings) -> dict[str, str]:
-    prefix = "total " if table.has_totals else ""
-    return {axis: prefix + name for axis, name in costs.headers(table.runs).items()}
+    form = "total {}" if table.has_totals else "{}"
+    if table.per:
+        form = "{} per " + table.per.removesuffix("s")
+    return {axis: form.format(name) for axis, name in costs.headers(table.runs).items()}
 
 
 def _gain_header(table: Standings) -> str:
@@ -168,7 +170,8 @@ def target_line(table: Standings) -> str:
 
 
 def _known(table: Standings, against: Collection[str]) -> list[str]:
-    return [x for x in costs.known_axes([*table.settings.values()]) if x in against]
+    known = costs.known_axes([*table.settings.values()])
+    return [axis for axis in known if axis in against and axis != table.per]
 
 
 def cost_records(

@@ -43,6 +43,13 @@ def select(
     return [run for name in kept for run in groups[name]], (*fields,)
 
 
+def first_label(by: Sequence[str]) -> str:
+    """Return the first value of ``algorithm=``, which is the baseline; or nothing."""
+    words = (word.partition("=") for word in by)
+    lists = (text for field, _, text in words if field == ALGORITHM and text)
+    return next(lists, "").partition(",")[0].strip()
+
+
 def _with_labels(grid: Grid, names: list[str], labels: list[str]) -> list[str]:
     by_label = seeds.by_value({name: grid.labels[name] for name in names})
     for label in labels:

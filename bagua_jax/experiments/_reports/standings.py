@@ -49,6 +49,8 @@ class Standings:
         by: fields that are shown, and so not tuned.
         tuned_by: the metric that chooses the best settings, if ``metric`` is no goal.
         has_totals: whether tables have the costs of whole runs, and no target.
+        per: an axis such as ``epochs``, by which those totals are divided.
+        stated_baseline: the label that the user wants gains over.
         has_deviations: whether errors are standard deviations over seeds, in place of
             standard errors.
     """
@@ -61,6 +63,8 @@ class Standings:
     by: tuple[str, ...] = ()
     tuned_by: str = ""
     has_totals: bool = False
+    per: str = ""
+    stated_baseline: str = ""
     has_deviations: bool = False
 
     @classmethod
@@ -135,8 +139,7 @@ class Standings:
             values = costs.pace(self.settings[name], cost)
             fault = UNKNOWN
         elif self.until is None:
-            ends = [run.summary["steps"] for run in self.groups[name]]
-            values = costs.after(self.settings[name], cost, ends)
+            values = costs.total(self.settings[name], cost, self.per)
             fault = UNKNOWN
         else:
             values = self.costs_to_target(name, cost)
@@ -201,11 +204,17 @@ class Standings:
 
     @functools.cached_property
     def usual_baseline(self) -> str:
-        """The label of all-reduce or FedAvg; empty if there is neither."""
-        runs = self.runs
-        labelled = [x for x in runs if x.label.lower() in _BASELINES]
-        named = [x for x in runs if x.settings.get("algorithm.name") in _BASELINES]
-        return next((run.label for run in labelled or named), "")
+        """The stated label, or that of all-reduce, or of FedAvg; else empty."""
+        runs = sorted(
+            self.runs, key=_bytes_per_step, reverse=True
+        )  # uncompressed first
+        labels = [x.label for x in runs if x.label == self.stated_baseline]
+        for name in _BASELINES:
+            labels += [x.label for x in runs if x.label.lower() == name]
+            labels += [
+                x.label for x in runs if x.settings.get("algorithm.name") == name
+            ]
+        return next(iter(labels), "")
 
     @property
     def baseline(self) -> str:
@@ -450,6 +459,10 @@ class Standings:
         }
         ends = {min(tried.values()): "small", max(tried.values()): "larg"}
         return ends.get(tried[best], "") if len(ends) > 1 else ""
+
+
+def _bytes_per_step(run: Finished) -> float:
+    return (run.summary["wire"] or {}).get("bytes_per_worker", 0)
 
 
 def best_of_each(groups: Mapping[str, Sequence[Finished]], metric: str) -> set[str]:

@@ -544,3 +544,23 @@ def test_costs_may_be_those_of_an_epoch(made, compare):
         compare([run], until="epoch")
     run.summary["epochs"] = 0.5
     assert compare([run], until="epoch").rows[0]["measured s per epoch"] == "12"
+
+
+def test_one_algorithm_gains_over_its_first_row_or_the_first_values(made, compare):
+    losses = {(2, 8): 2, (2, "full"): 4, (4, 8): 1, (4, "full"): 2}
+    runs = [made(x, {"workers": n, "batch_size": b}) for (n, b), x in losses.items()]
+
+    def gains(header, *by):
+        rows = compare(runs, by=by, until=4, panel="steps").rows
+        return {(x["workers"], x["batch_size"]): float(x[header]) for x in rows}
+
+    first = gains("gain in steps over the first row", "algorithm", "batch_size")
+    assert first == {(str(n), str(b)): 2 / x for (n, b), x in losses.items()}
+    stated = gains("gain", "workers=2,4", "batch_size=full,8")
+    assert stated == {key: 2 * gain for key, gain in first.items()}
+    assert gains("gain", "workers", "batch_size=full,8")["4", "8"] == 2
+
+
+def test_totals_by_a_field_keep_a_metric_that_is_asked_for(ratios, compare):
+    seen = compare(ratios, by="ratio", until="end", metric="loss", against="steps")
+    assert "final loss" in seen.table[0] and "total steps" in seen.table[0]

@@ -35,12 +35,11 @@ def execute(
 
     copies = [(x, run) for run in found for x in _on_networks(run, command._networks)]
     origins = {id(copy.settings): id(run) for copy, run in copies}
-    baseline = selection.first_label(command.by)
-    selected, by = selection.select([copy for copy, _ in copies], command.by)
-    command = dataclasses.replace(command, by=by)
-    tasks = comparing.by_task(command, selected)
+    selected = selection.select([copy for copy, _ in copies], command.by)
+    command = dataclasses.replace(command, by=selected.by)
+    tasks = comparing.by_task(command, selected.runs)
     comparisons = [
-        comparing.Comparison(command, *task, baseline) for task in tasks.items()
+        comparing.Comparison(command, *task, selected.firsts) for task in tasks.items()
     ]
     if command.layout.legend:
         names = (name for comparison in comparisons for name in comparison.names)

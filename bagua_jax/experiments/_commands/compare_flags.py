@@ -91,7 +91,7 @@ class CompareCommand:
             `algorithm` it has each row's gain over gradient_allreduce or fedavg, or
             else over the first algorithm. ratio=0.1 and algorithm=fedavg,scaffold keep
             only these values, and baselines without the field. Gains are then over the
-            first of these algorithms.
+            first of these algorithms; with one algorithm, over the first values.
     """
 
     runs: Annotated[

@@ -1,7 +1,7 @@
 """Compare the runs of one task as the flags of ``compare`` ask."""
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from bagua_jax.experiments._commands import base, compare_axes
@@ -23,7 +23,7 @@ from bagua_jax.experiments._reports import (
 )
 from bagua_jax.experiments._reports.contrasts import Contrasts
 from bagua_jax.experiments._reports.curves import have_own_models
-from bagua_jax.experiments._reports.grid import ALGORITHM, Grid, is_within
+from bagua_jax.experiments._reports.grid import ALGORITHM, Grid, Value, is_within
 from bagua_jax.experiments._reports.result_tables import Sheet
 from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments.config import _flags
@@ -63,12 +63,14 @@ class Comparison:
         command: CompareCommand,
         task: str,
         runs: Sequence[Finished],
-        baseline: str,
+        firsts: Mapping[str, Value | None],
     ):
         has_totals = isinstance(command.until, str)
         per = costs.SPANS.get(str(command.until), "")
         self._until = None if isinstance(command.until, str) else command.until
         self._is_by_algorithm = ALGORITHM in command.by
+        if has_totals and command.by and command.metric:
+            self._is_by_algorithm = True  # only rows have room for metric and cost
         self._has_gains = has_totals or self._is_by_algorithm
         self._is_best = command.best or self._is_by_algorithm
         self._command = command
@@ -96,7 +98,7 @@ class Comparison:
             until=self._until,
             has_totals=has_totals,
             per=per,
-            stated_baseline=baseline,
+            firsts=firsts,
             has_deviations=command.metric.endswith(_DEVIATION),
             cost=self._axes.first_cost(per),
             tuned_by="" if self._is_goal(metric) else metrics.find(runs, "").key,
@@ -273,8 +275,13 @@ class Comparison:
         printed, written = self._sheets(is_wide=console.width >= 120)
         for sheet in printed:
             console.print(sheet.table)
-            if sheet.notes:
-                console.print(" ".join(sheet.notes), style="dim")
+            footnotes = sheet.notes
+            if not console.color_system:
+                footnotes = [
+                    x for x in footnotes if not x.startswith(effect_tables.BOLD)
+                ]
+            if footnotes:
+                console.print(" ".join(footnotes), style="dim")
         notes = self._notes()
         for line in (*self._hints(), *notes):
             console.print(line, soft_wrap=True)
@@ -387,6 +394,8 @@ class Comparison:
         table = self._table
         notes = [*self._axes.notes]
         is_loss = table.metric == f"eval/{metrics.TRAINING_LOSS}"
+        if is_loss:
+            notes.append("The final training loss is the mean of the last ten records.")
         if is_loss and have_own_models(self.runs):
             notes.append(result_tables.OWN_LOSS)
         if (self._is_best or self._facet) and not self._effect:

@@ -41,7 +41,8 @@ def plot(
     panel.set_ylim(len(rows) - 0.4, -0.6)
     panel.margins(x=0.3)
     panel.locator_params(
-        "x", **({"subs": [1], "numticks": 4} if is_log else {"nbins": 3})
+        "x",
+        **({"subs": [1], "numticks": 4} if is_log else {"nbins": 3, "min_n_ticks": 3}),
     )
     panel.grid(False, axis="y")
     panel.set_xlabel(textwrap.fill(figures.plain_text(effect.measure), 24))

@@ -66,6 +66,8 @@ class Contrasts:
     @functools.cached_property
     def reference(self) -> str:
         """What the gains are over."""
+        if stated := self.effect.table.stated_reference:
+            return stated
         if self._is_along_lines:
             return f"{self.effect.title} {next(iter(self.effect.ticks.values()))}"
         if len({*self.effect.labels.values()}) == 1:
@@ -86,6 +88,12 @@ class Contrasts:
 
     def _reference_cost(self, name: str, line: str, x: Value) -> float:
         """Of several settings of the baseline, the cheapest in the condition counts."""
+        table = self.effect.table
+        if table.stated_reference:
+            rows = self.effect.points
+            if not self.effect.field:  # each setting has a point for each network
+                rows = rows.loc[rows["x"] == x]
+            return rows.loc[rows.index.isin(table.references(name)), "mean"].min()
         if self._is_along_lines:
             rows = self.effect.lines[line]
             return rows.loc[rows["x"] == next(iter(self.effect.ticks)), "mean"].min()

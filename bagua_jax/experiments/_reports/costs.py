@@ -41,7 +41,7 @@ PACES = {
     "throughput": "predicted samples per second",
     "efficiency": "predicted scaling efficiency",
 }
-"""Means over a whole run. Samples are of all workers; efficiency is compute over time."""
+"""Means over a run. Samples are of all workers; efficiency is compute over time."""
 COMPUTE = "compute"
 """An axis for the part of the predicted seconds in which workers compute."""
 SPANS = {"end": "", "epoch": "epochs", "round": "rounds", "step": "steps"}

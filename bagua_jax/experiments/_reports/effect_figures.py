@@ -60,7 +60,10 @@ def plot(
             failed[color[line]] = rows.query("fault != ''")
     if effect.relative_to and effect.field == "workers" and not effect.table.has_totals:
         workers = np.geomspace(effect.numbers[0], effect.numbers[-1])
-        panel.plot(workers, workers / workers[0], **_IDEAL, label="linear")
+        stated = effect.table.stated_reference and effect.table.firsts.get("workers")
+        panel.plot(
+            workers, workers / float(stated or workers[0]), **_IDEAL, label="linear"
+        )
     if "ideal" in effect.points and effect.field == "workers":
         ideal = effect.points.groupby("x")["ideal"].max().dropna()
         panel.plot([*ideal.index], [*ideal], **_IDEAL, label="ideal")

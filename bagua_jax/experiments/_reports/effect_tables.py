@@ -15,6 +15,7 @@ from bagua_jax.experiments._reports.result_tables import Sheet
 from bagua_jax.experiments._reports.standings import MISSED
 from bagua_jax.experiments._reports.terminal import Table
 
+BOLD = "Bold: the best"
 COMMUNICATION = "communication and waiting"
 _MOST_DECIMALS = 5
 
@@ -36,7 +37,7 @@ def sheet(effect: Effect, rename: Callable[[str], str] = str) -> Sheet:
             reference = f"the cheapest {reference}{result_tables.among(effect.table)}"
         footnotes.append(f"In parentheses: the gain over {reference}.")
     if any(contrasts.wins):
-        footnotes.append(f"Bold: the best{result_tables.among(effect.table)}.")
+        footnotes.append(f"{BOLD}{result_tables.among(effect.table)}.")
     return Sheet(table, footnotes, _records(effect, contrasts))
 
 

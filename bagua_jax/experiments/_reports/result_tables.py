@@ -154,8 +154,8 @@ def _cost_headers(table: Standings) -> dict[str, str]:
 
 
 def _gain_header(table: Standings) -> str:
-    is_alone = len({table.grid.labels[name] for name in table.settings}) == 1
-    baseline = "the first" if is_alone else table.baseline
+    baseline = "the first row" if table.has_one_label else table.baseline
+    baseline = table.stated_reference or baseline
     return f"gain in {table.cost} over {baseline}"
 
 

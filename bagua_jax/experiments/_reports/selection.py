@@ -1,5 +1,6 @@
 """Keep the runs that have chosen values of a field."""
 
+import dataclasses
 import re
 from collections.abc import Sequence
 
@@ -9,26 +10,36 @@ from bagua_jax.experiments.config.messages import unknown
 from bagua_jax.experiments.runs.finished import Finished
 
 
-def select(
-    runs: Sequence[Finished], by: Sequence[str]
-) -> tuple[list[Finished], tuple[str, ...]]:
+@dataclasses.dataclass(frozen=True)
+class Selection:
+    """What the words of ``--by`` choose.
+
+    Attributes:
+        runs: in the order of ``algorithm=``, if it is given.
+        by: the words without values, and the fields that keep several values.
+        firsts: the first of these values by column, and the first of several labels.
+    """
+
+    runs: list[Finished]
+    by: tuple[str, ...]
+    firsts: dict[str, Value | None]
+
+
+def select(runs: Sequence[Finished], by: Sequence[str]) -> Selection:
     """Apply the words of ``--by`` that have values, such as ``ratio=0.1,0.01``.
 
     An algorithm that never has the field stays, as a baseline.
-
-    Returns:
-        The runs, in the order of ``algorithm=`` if it is given; and the other words,
-        with the fields that keep several values.
 
     Raises:
         ConfigError: if no run has a field, or a value of it.
     """
     if not any("=" in word for word in by):
-        return [*runs], (*by,)
+        return Selection([*runs], (*by,), {})
     groups = seeds.grouped(runs)
     grid = Grid(groups)
     kept = [*groups]
     fields = []
+    firsts = {}
     for word in by:
         field, has_values, text = word.partition("=")
         values = [x.strip() for x in re.split(r",(?![^(]*\))", text)]
@@ -36,18 +47,15 @@ def select(
             fields.append(field)
         elif field == ALGORITHM:
             kept = _with_labels(grid, kept, values)
+            if len({*values}) > 1:
+                firsts[ALGORITHM] = values[0]
         else:
-            kept = _with_values(grid, kept, field, values)
-            if len(values) > 1:
+            kept, first = _with_values(grid, kept, field, values)
+            if len({*values}) > 1:
                 fields.append(field)
-    return [run for name in kept for run in groups[name]], (*fields,)
-
-
-def first_label(by: Sequence[str]) -> str:
-    """Return the first value of ``algorithm=``, which is the baseline; or nothing."""
-    words = (word.partition("=") for word in by)
-    lists = (text for field, _, text in words if field == ALGORITHM and text)
-    return next(lists, "").partition(",")[0].strip()
+                (column,) = grid.matches(field)
+                firsts[column] = grid.value(first, column)
+    return Selection([run for name in kept for run in groups[name]], (*fields,), firsts)
 
 
 def _with_labels(grid: Grid, names: list[str], labels: list[str]) -> list[str]:
@@ -60,7 +68,8 @@ def _with_labels(grid: Grid, names: list[str], labels: list[str]) -> list[str]:
 
 def _with_values(
     grid: Grid, names: list[str], word: str, values: list[str]
-) -> list[str]:
+) -> tuple[list[str], str]:
+    """Return the kept settings, and one that has the first value."""
     field = grid.find(word, "--by")
     (call,) = grid.matches(word)  # the field may be its only varying argument
     spellings = {}
@@ -74,11 +83,12 @@ def _with_values(
             raise unknown(f"--by {word}", text, known, "value")
     wanted = {*map(_normal, values)}
     labels = {grid.labels[name] for name in spellings}
-    return [
+    kept = [
         name
         for name in names
         if wanted & spellings.get(name, set()) or grid.labels[name] not in labels
     ]
+    return kept, next(x for x in spellings if _normal(values[0]) in spellings[x])
 
 
 def _normal(value: Value | None) -> str:

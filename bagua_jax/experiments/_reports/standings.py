@@ -18,7 +18,13 @@ import numpy as np
 
 from bagua_jax.experiments._reports import costs, direction, percent, ranking, seeds
 from bagua_jax.experiments._reports.costs import Aligned
-from bagua_jax.experiments._reports.grid import Grid, is_within
+from bagua_jax.experiments._reports.grid import (
+    ALGORITHM,
+    LENGTHS,
+    Grid,
+    Value,
+    is_within,
+)
 from bagua_jax.experiments.runs import _undefined
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -50,7 +56,7 @@ class Standings:
         tuned_by: the metric that chooses the best settings, if ``metric`` is no goal.
         has_totals: whether tables have the costs of whole runs, and no target.
         per: an axis such as ``epochs``, by which those totals are divided.
-        stated_baseline: the label that the user wants gains over.
+        firsts: the label, or the values of fields, that the user wants gains over.
         has_deviations: whether errors are standard deviations over seeds, in place of
             standard errors.
     """
@@ -64,7 +70,7 @@ class Standings:
     tuned_by: str = ""
     has_totals: bool = False
     per: str = ""
-    stated_baseline: str = ""
+    firsts: Mapping[str, Value | None] = dataclasses.field(default_factory=dict)
     has_deviations: bool = False
 
     @classmethod
@@ -208,7 +214,7 @@ class Standings:
         runs = sorted(
             self.runs, key=_bytes_per_step, reverse=True
         )  # uncompressed first
-        labels = [x.label for x in runs if x.label == self.stated_baseline]
+        labels = [x.label for x in runs if x.label == self.firsts.get(ALGORITHM)]
         for name in _BASELINES:
             labels += [x.label for x in runs if x.label.lower() == name]
             labels += [
@@ -221,12 +227,48 @@ class Standings:
         """The label that gains are over."""
         return self.usual_baseline or self.runs[0].label
 
-    def gain(self, name: str) -> float:
-        """Divide the baseline's least ``cost`` in a setting's contest by its own."""
+    @property
+    def has_one_label(self) -> bool:
+        """Whether gains are between the settings of one algorithm."""
+        return len({self.grid.labels[name] for name in self.settings}) == 1
+
+    @functools.cached_property
+    def _with_firsts(self) -> list[str]:
+        return [
+            name
+            for name in self.settings
+            if all(self.grid.value(name, k) == x for k, x in self.firsts.items())
+        ]
+
+    @property
+    def stated_reference(self) -> str:
+        """The values that one algorithm's gains are over; empty if none are stated."""
+        if not (self.has_one_label and self._with_firsts):
+            return ""
+        return ", ".join(self.grid.said(self._with_firsts[0], x) for x in self.firsts)
+
+    def references(self, name: str) -> list[str]:
+        """Return the settings of which the cheapest is the baseline of this one."""
+        if self.stated_reference:
+            grid = self.grid
+            same = [
+                field
+                for field in {*self.by, *self.conditions[name].keys() - {*LENGTHS}}
+                if not any(
+                    is_within(x, field) or is_within(field, x) for x in self.firsts
+                )
+            ]
+            (alike,) = (names for names in grid.split(same) if name in names)
+            return [x for x in self._with_firsts if x in alike]
+        if self.has_one_label:
+            return [*self.settings][:1]
+        rows = [x for x in self.settings if self.grid.labels[x] == self.baseline]
         (contest,) = (names for names in self.contests.values() if name in names)
-        rows = [x for x in contest if self.grid.labels[x] == self.baseline]
-        if len(rows) == len(contest):  # one algorithm is compared with its first row
-            rows = rows[:1]
+        return [x for x in rows if x in contest or len(rows) == 1]
+
+    def gain(self, name: str) -> float:
+        """Divide the ``cost`` of a setting's baseline by its own."""
+        rows = self.references(name)
         known = (self.spent(x, self.cost)[0] for x in rows if not self.has_diverged(x))
         least = min(filter(math.isfinite, known), default=math.nan)
         mean, _ = self.spent(name, self.cost)

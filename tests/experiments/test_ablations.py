@@ -564,3 +564,8 @@ def test_one_algorithm_gains_over_its_first_row_or_the_first_values(made, compar
 def test_totals_by_a_field_keep_a_metric_that_is_asked_for(ratios, compare):
     seen = compare(ratios, by="ratio", until="end", metric="loss", against="steps")
     assert "final loss" in seen.table[0] and "total steps" in seen.table[0]
+
+
+def test_list_describes_arguments_that_share_a_line(lab):
+    _, out, _ = lab.main("list", "diloco")
+    assert re.search("memory +None +as in compressed_mean", out) and "static" not in out

@@ -164,7 +164,13 @@ def _parse_docstring(thing: Any) -> tuple[str, list[tuple[str, str, str]]]:
         parsed = docstring_parser.parse(doc)
     paragraphs = (parsed.short_description, parsed.long_description)
     text = "\n\n".join(_strip_markup(part) for part in paragraphs if part)
-    docs = {p.arg_name: _strip_markup(p.description or "") for p in parsed.params}
+    docs = {
+        name: re.sub(
+            r";\s+static\.", "; a constant.", _strip_markup(p.description or "")
+        )
+        for p in parsed.params
+        for name in p.arg_name.split(", ")
+    }
     return text, _argument_rows(thing, docs) if callable(thing) else []
 
 

@@ -314,6 +314,9 @@ def test_a_real_sweep_shows_its_field_and_the_bandwidth(lab, figures, compare):
     assert bar.get_width() == pytest.approx(4 * run.run.batch_size / (0.5 + step))
     (bar,) = compare([run], panel="efficiency:algorithm", **options).panel.patches
     assert bar.get_width() == pytest.approx(0.5 / (0.5 + step))
+    more = run._replace(settings=run.settings | {"workers": 8})
+    seen = compare([run, more], panel="throughput:workers", **options)
+    assert seen.lines["ideal"][0] == [4, 4 * run.run.batch_size / 0.5]
     options = {"compute": 0.5, "until": "step", "network": ["1gbit", "5mbit@2ms"]}
     seen = compare([run], panel="network", **options)
     ((slow, fast),) = ([y for _, y in line] for line in seen.lines.values())

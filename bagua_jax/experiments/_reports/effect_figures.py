@@ -65,8 +65,8 @@ def plot(
             workers, workers / float(stated or workers[0]), **_IDEAL, label="linear"
         )
     if "ideal" in effect.points and effect.field == "workers":
-        ideal = effect.points.groupby("x")["ideal"].max().dropna()
-        panel.plot([*ideal.index], [*ideal], **_IDEAL, label="ideal")
+        ideal = effect.points[["x", "ideal"]].dropna().groupby("x").max()
+        panel.plot([*ideal.index], [*ideal["ideal"]], **_IDEAL, label="ideal")
     is_scaling = effect.field == "workers" and effect.quantity in (
         SPEEDUP,
         "throughput",

@@ -65,8 +65,9 @@ def plot(
             workers, workers / float(stated or workers[0]), **_IDEAL, label="linear"
         )
     if "ideal" in effect.points and effect.field == "workers":
-        ideal = effect.points[["x", "ideal"]].dropna().groupby("x").max()
-        panel.plot([*ideal.index], [*ideal["ideal"]], **_IDEAL, label="ideal")
+        # Of several batch sizes, the largest remains.
+        ideal = dict(sorted(effect.points[["x", "ideal"]].dropna().itertuples(False)))
+        panel.plot([*ideal], [*ideal.values()], **_IDEAL, label="ideal")
     is_scaling = effect.field == "workers" and effect.quantity in (
         SPEEDUP,
         "throughput",

@@ -199,7 +199,9 @@ def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1
     if errors.owner is not None:
         owner = errors.owner
         mean += owner if is_part else take_part(owner, index, length, n, padding)
-    mean = materialize(mark(zero_padding(mean, index, n, total, padding)))
+    mean = mark(zero_padding(mean, index, n, total, padding))
+    if errors.owner is None:  # otherwise its two stored forms would round differently
+        mean = materialize(mean)
     payload = encode(mean[None], to_all)
     if errors.owner is not None:
         unsent = _parts.unsent(compressor, mean, payload)

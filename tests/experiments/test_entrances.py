@@ -193,9 +193,9 @@ def test_an_asynchronous_run_knows_its_flags(tmp_path):
     origin.write(tmp_path, origin.Origin({}, ("", 0, 0), {}, (0, 0)))
     flags = {"exchange": "pairs", "pace": (0.1, 0.2)}
     async_flags.record(tmp_path, flags, continues=False)
-    async_flags.record(tmp_path, flags | {"seconds": 5}, continues=True)
-    with pytest.warns(UserWarning, match="began with --staleness-bound unset"):
-        async_flags.record(tmp_path, flags | {"staleness_bound": 1}, continues=True)
+    assert not async_flags.record(tmp_path, flags | {"seconds": 5}, continues=True)
+    said = async_flags.record(tmp_path, flags | {"staleness_bound": 1}, continues=True)
+    assert "began with --staleness-bound unset" in said
     assert origin.read(tmp_path).warnings
     assert async_flags.of_result(tmp_path, flags)["staleness_bound"] == 1
     with pytest.raises(RunError, match="finished with --staleness-bound 1"):

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._files import folders, integrity, origin
 
@@ -39,8 +38,9 @@ def of_result(folder: Path, given: Flags) -> Flags:
     return then or given
 
 
-def record(folder: Path, given: Flags, *, continues: bool) -> None:
-    """Store the flags of a run; if it continues with others, a warning stays."""
+def record(folder: Path, given: Flags, *, continues: bool) -> str:
+    """Store the flags of a run; return the lasting warning, if they have changed."""
+    sentence = ""
     then = _stored(folder) if continues else {}
     # A time limit ends a run, and changes none of its steps.
     names = sorted({*then, *given} - {"seconds"})
@@ -49,9 +49,9 @@ def record(folder: Path, given: Flags, *, continues: bool) -> None:
         if begun := origin.read(folder):
             lasting = *begun.warnings, sentence
             origin.write(folder, dataclasses.replace(begun, warnings=lasting))
-        warn(f"{folder.name}: {sentence} --overwrite repeats it.")
     path = folder / "environment.json"
     folders.write_json(path, integrity.glance(path) | {_KEY: given})
+    return sentence
 
 
 def _stored(folder: Path) -> Flags:

@@ -153,6 +153,8 @@ def main_page() -> dict[str, list[tuple[str, str]]]:
 
 put_common_names_first()
 autosummary_context = {"described_before": described_before(), "main_page": main_page()}
+# Some algorithms have no module of their own name, so autosummary would miss them.
+autosummary_context["algorithms"] = [*bagua_jax.algorithms.REGISTRY]
 
 # autosummary looks for `__all__` in dir(module), but our modules' `__dir__` omits it.
 # So make dir() list all attributes.

@@ -39,14 +39,16 @@ def of_result(folder: Path, given: Flags) -> Flags:
 
 
 def record(folder: Path, given: Flags, *, continues: bool) -> str:
-    """Store the flags of a run; return the lasting warning, if they have changed."""
+    """Store the flags of a run; return a warning if they have changed."""
     sentence = ""
     then = _stored(folder) if continues else {}
     # A time limit ends a run, and changes none of its steps.
     names = sorted({*then, *given} - {"seconds"})
     if then and (other := _differences(then, given, names)):
         sentence = f"the run began with {other}, and continued with other flags."
-        if begun := origin.read(folder):
+        # Another pace alone is like another machine, so that warning does not last.
+        lasts = _differences(then, given, {*names} - {"pace"})
+        if lasts and (begun := origin.read(folder)):
             lasting = *begun.warnings, sentence
             origin.write(folder, dataclasses.replace(begun, warnings=lasting))
     path = folder / "environment.json"

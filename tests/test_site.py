@@ -39,7 +39,7 @@ def assert_the_first_names_lead_to_their_source(site: Path) -> None:
     """Sphinx does not warn of a name that it cannot link."""
     table = (site / "docs/api.html").read_text("utf-8").split("<table")[1]
     links = re.findall(r'href="(api/[\w.]+)#([\w.]+)"', table)
-    assert len(links) == 20
+    assert len(links) == 25
     for page, name in links:
         html = (site / "docs" / page).read_text("utf-8")
         signature = html.rpartition(f'id="{name}"')[2].partition("</dt>")[0]

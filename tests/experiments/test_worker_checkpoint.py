@@ -114,6 +114,7 @@ def test_a_full_disk_leaves_the_last_checkpoint_intact(tmp_path, monkeypatch, at
 @pytest.fixture
 def no_descriptor():
     """Use up all file descriptors, and yield a function that releases one."""
+    state()  # JAX opens files when it starts
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     used = len(os.listdir("/dev/fd"))
     resource.setrlimit(resource.RLIMIT_NOFILE, (used + 50, limits[1]))

@@ -40,7 +40,6 @@ BIN := $(VENV)/bin
 EXPERIMENTS := $(VENV)/.installed-experiments
 DEV := $(VENV)/.installed-dev
 DOCS := $(VENV)/.installed-docs
-PLAN := $(VENV)/.installed-plan
 GPU := $(VENV)/.installed-gpu
 DATA := $(VENV)/.installed-data
 MPI := $(abspath $(VENV))/mpi
@@ -214,13 +213,11 @@ $(DOCS): pyproject.toml | $(BIN)/pip
 	$(call install,docs)
 	touch $@
 
-$(PLAN): pyproject.toml | $(BIN)/pip
-	$(call install,plan-gpu)
-	touch $@
-
-$(GPU): $(PLAN) $(EXPERIMENTS)
-	$(BIN)/python -m pip install --quiet --editable '.[testing]' hypothesis pytest-xdist
-	touch $@
+# In one call: an extra that comes later may change jax, but not the version of its plugin.
+$(GPU): EXTRAS := experiments,plan-gpu,testing
+$(GPU): pyproject.toml | $(BIN)/pip
+	$(call install,$(EXTRAS)) hypothesis pytest-xdist
+	touch $(EXPERIMENTS) $@
 
 $(DATA): $(EXPERIMENTS)
 	$(BIN)/python -m pip install --quiet --editable '.[testing]' hypothesis 'datasets[vision]'

@@ -300,6 +300,15 @@ def test_extras_keep_what_they_brought_and_limit_jax_for_flax():
     assert "0.12.1" in jax.specifier and "0.12.2" not in jax.specifier
 
 
+def test_a_suggested_extra_takes_the_gpu_plugin_along_with_jax(monkeypatch, tmp_path):
+    plugin = tmp_path / "jax_cuda12_plugin-0.12.2.dist-info"
+    plugin.mkdir()
+    (plugin / "METADATA").write_text("Name: jax-cuda12-plugin\nVersion: 0.12.2\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert '"jax<0.12.2" "jax[cuda12-local]"' in extras.install("flax")
+    assert "cuda" not in extras.install("s3")
+
+
 def test_a_clone_is_suggested_if_the_package_is_not_installed(monkeypatch):
     def requires(name):
         raise importlib.metadata.PackageNotFoundError(name)

@@ -34,12 +34,20 @@ EXTRAS: Mapping[str, tuple[str, ...]] = {
 }
 """The import names of the modules that each extra installs."""
 
+_PLUGINS = {
+    "jax-cuda12-plugin": "jax[cuda12-local]",
+    "jax-cuda13-plugin": "jax[cuda13-local]",
+    "libtpu": "jax[tpu]",
+}
+"""The requirement that keeps each plugin at the version of jax."""
+
 
 def install(extra: str) -> str:
     """Return the instruction that installs an extra.
 
     The name bagua-jax is not ours on PyPI, so the command never asks pip for it. It
     lists the requirements of the extra, or installs from a clone if they are unknown.
+    If they may change jax, it also lists the installed plugins for GPUs and TPUs.
 
     Example:
         >>> install("async")  # doctest: +ELLIPSIS
@@ -50,9 +58,16 @@ def install(extra: str) -> str:
     except importlib.metadata.PackageNotFoundError:
         declared = []
     found = (re.fullmatch(rf"(.+?) *; *extra == .{extra}.", each) for each in declared)
-    words = " ".join(f'"{match[1]}"' for match in found if match)
+    needed = [match[1] for match in found if match]
+    if any(each.startswith("jax<") for each in needed):
+        needed += [each for name, each in _PLUGINS.items() if _is_installed(name)]
+    words = " ".join(f'"{each}"' for each in needed)
     words = words or f'".[{extra}]" in a clone of bagua_jax'
     return f"Install the extra bagua-jax[{extra}]: pip install {words}"
+
+
+def _is_installed(package: str) -> bool:
+    return any(importlib.metadata.distributions(name=package))
 
 
 def missing(error: ImportError, who: str) -> str:

@@ -14,7 +14,7 @@ import numpy as np
 
 from bagua_jax._internal.system import local_folders
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments._commands import base, process
+from bagua_jax.experiments._commands import base, idle_flags, process
 from bagua_jax.experiments._commands import compare as compare_command
 from bagua_jax.experiments._commands.compare import CompareCommand
 from bagua_jax.experiments._reports.costs import SPANS
@@ -82,6 +82,9 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> list[Finished]
     with process.borrowed(warnings.showwarning):
         try:
             command = _command_of(paths, options)
+            flags = [f"--{name}" for name, x in options.items() if x is not None]
+            for sentence in idle_flags.describe(["compare", *flags], command):
+                warn(f"experiments.compare: {sentence.replace('--', '')}")
             for line in sameness.cautions(found):
                 warn(line)
             found += base.read_runs(paths) if paths else []

@@ -149,11 +149,16 @@ def _what_if(command: Any) -> _Rules:
 
 
 def _compare(command: Any) -> _Rules:
-    is_of_network = command.panel.rpartition(":")[2] in ("bandwidth", "latency")
-    if is_of_network:
+    from bagua_jax.experiments._commands.compare_axes import Panel
+    from bagua_jax.experiments._reports import costs, effects
+
+    panel = Panel.read(command.panel)
+    if panel.axis in effects.OF_NETWORK:
         yield "against", f"with --panel {command.panel}"
     elif not command.network:
         yield "compute", "without --network"
+    if panel.result in costs.PACES:
+        yield "against", f"on --panel {command.panel}, which shows predicted times"
 
 
 def _doctor(command: Any) -> _Rules:

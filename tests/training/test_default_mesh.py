@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from jax._src import compiler
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -101,6 +102,25 @@ def test_results_and_bytes_are_those_of_automatic_axes(way, second):
     for x, y in zip(arrays, expected, strict=True):
         np.testing.assert_array_equal(x, y)
         assert x.sharding.shard_shape(x.shape) == y.sharding.shard_shape(y.shape)
+
+
+@pytest.mark.release_except("explicit")
+@pytest.mark.parametrize("second", [EXPLICIT, AUTO], ids=["explicit", "mixed"])
+def test_a_call_of_data_parallel_sends_what_its_lowered_step_does(second, monkeypatch):
+    """On this mesh they are two programs."""
+    programs = []
+    compile_program = compiler.compile_or_get_cached
+
+    def noted(*args, **kwargs):
+        programs.append(compile_program(*args, **kwargs))
+        return programs[-1]
+
+    step, state, batch = trainer("data_parallel", (EXPLICIT, second))
+    monkeypatch.setattr(compiler, "compile_or_get_cached", noted)
+    state = advance(step, state, batch, 3)
+    called = bagua_jax.wire.count(programs[-1].hlo_modules()[0].to_string())
+    lowered = bagua_jax.wire.count(step.lower(state, batch).compile())
+    assert called.bytes_per_worker == lowered.bytes_per_worker > 0
 
 
 def test_a_state_that_changes_after_many_calls_is_checked_again():

@@ -414,12 +414,12 @@ def _results_table(
     metrics = {key for run in table.runs for key in run.summary if _is_plotted(key)}
     factors = {words(key): percent.factor(key, table.runs) for key in metrics}
     headers = [rounds.worded(x, table.runs) for x in columns]
-    gap_cells = dict.fromkeys(finals, "<td></td>" * bool(gaps)) | {
+    gap_cells = dict.fromkeys(finals, "<td></td>" if gaps else "") | {
         name: f'<td data-value="{gap.mean!r}">'
         f"{result_tables.difference_cell(table, name)}</td>"
         for name, gap in gaps.items()
     }
-    gap_header = [f"{words(table.metric)}: {ranking.DIFFERENCE}"] * bool(gaps)
+    gap_header = [f"{words(table.metric)}: {ranking.DIFFERENCE}"] if gaps else []
     head = "".join(
         f'<th scope="col" aria-sort="none"><button>{html.escape(name)}</button></th>'
         for name in ["run", *["seeds"] * seeds, *headers, *gap_header]

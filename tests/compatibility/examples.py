@@ -16,7 +16,7 @@ import runpy
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +41,7 @@ TESTS = (
 )
 """The tests of a release that run the examples of its pages."""
 CHOSEN = "chosen_tests.txt"
+ALGORITHMS = "released_algorithms.txt"
 
 
 def public_objects() -> Iterator[tuple[str, Any]]:
@@ -102,6 +103,22 @@ def pytest_configure() -> None:
     doctest.OutputChecker.check_output = check_output
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection(session: pytest.Session) -> Generator[None, object, object]:
+    """Hide later algorithms from the tables of a release, which have no rows for them.
+
+    The tests themselves run with all algorithms.
+    """
+    from bagua_jax.algorithms import REGISTRY
+
+    released = (session.config.rootpath / ALGORITHMS).read_text("utf-8").split()
+    later = {name: REGISTRY.pop(name) for name in [*REGISTRY] if name not in released}
+    try:
+        return (yield)
+    finally:
+        REGISTRY.update(later)
+
+
 def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> None:
@@ -135,6 +152,9 @@ def main(words: list[str]) -> int:
 
 def run_with_this_package(checkout: Path, chosen: list[str], options: list[str]) -> int:
     """Run folders, files and functions of a release's tests."""
+    listing = "from bagua_jax.algorithms import REGISTRY; print(*REGISTRY)"
+    names = subprocess.check_output([sys.executable, "-c", listing], cwd=checkout)
+    (checkout / ALGORITHMS).write_bytes(names)
     shutil.rmtree(checkout / record.PACKAGE)
     shutil.copytree(ROOT / record.PACKAGE, checkout / record.PACKAGE)
     for name in "changed_tests.py", "examples.py", "record.py":

@@ -77,6 +77,10 @@ def _with_values(
         if (value := grid.value(name, field)) is not None:
             texts = value, grid.value(name, call), grid.formula(name, field) or value
             spellings[name] = {*map(_normal, texts)}
+    if field == "participation":  # as in a config, 1 is one client, and 1.0 is all
+        counts = {x for known in spellings.values() for x in known if "client" in x}
+        named = {x.partition("client")[0]: x for x in counts}
+        values = [named.get(text, text) for text in values]
     for text in values:
         if not any(_normal(text) in known for known in spellings.values()):
             known = dict.fromkeys(str(grid.value(x, call)) for x in spellings)

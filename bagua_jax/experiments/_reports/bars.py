@@ -40,6 +40,10 @@ def plot(
     panel.set_yticks(rows, [x if "$" in x else textwrap.fill(x, 24) for x in names])
     panel.set_ylim(len(rows) - 0.4, -0.6)
     panel.margins(x=0.3)
+    if is_log:  # the axis would begin where the shortest part ends
+        ends = [x for x in (*means, *points.get("compute", ())) if x > 0]
+        left = min(ends) / 10
+        panel.set_xlim(left, max(ends) * (max(ends) / left) ** 0.3)
     panel.locator_params(
         "x",
         **({"subs": [1], "numticks": 4} if is_log else {"nbins": 3, "min_n_ticks": 3}),

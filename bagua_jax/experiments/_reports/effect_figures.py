@@ -58,12 +58,8 @@ def plot(
         panel.vlines(at, mean - error, mean + error, color[line], linewidth=1)
         if any(rows["fault"]):
             failed[color[line]] = rows.query("fault != ''")
-    if effect.relative_to and effect.field == "workers" and not effect.table.has_totals:
-        workers = np.geomspace(effect.numbers[0], effect.numbers[-1])
-        stated = effect.table.stated_reference and effect.table.firsts.get("workers")
-        panel.plot(
-            workers, workers / float(stated or workers[0]), **_IDEAL, label="linear"
-        )
+    if effect.relative_to and effect.field == "workers":
+        _plot_linear_speedup(panel, effect)
     if "ideal" in effect.points and effect.field == "workers":
         # Of several batch sizes, the largest remains.
         ideal = dict(sorted(effect.points[["x", "ideal"]].dropna().itertuples(False)))
@@ -78,6 +74,15 @@ def plot(
     _mark_failures(panel, failed, is_up_worse=effect.sign < 0)
     layout.apply(panel, "x")
     layout.apply(panel, "y")
+
+
+def _plot_linear_speedup(panel: Any, effect: Effect) -> None:
+    """Plot the ideal, if gains are over one number of workers, and can grow with it."""
+    table = effect.table
+    first = table.firsts.get("workers") if table.stated_reference else effect.numbers[0]
+    if first and not table.has_totals and effect.cost != "epochs":
+        workers = np.geomspace(effect.numbers[0], effect.numbers[-1])
+        panel.plot(workers, workers / float(first), **_IDEAL, label="linear")
 
 
 def _plot_level(panel: Any, rows: "pandas.DataFrame", color: str, name: str) -> None:

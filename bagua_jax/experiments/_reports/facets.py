@@ -48,7 +48,10 @@ class Facets:
         else:
             titles = effects.titles_of(table, field)
             others = effects.lines_of(table, field)
-            lines = {name: _common(x, others[name]) for name, x in lines.items()}
+            lines = {  # a contender's name spells its condition in another way
+                k: others[k] if x == table.contenders[k] else _common(x, others[k])
+                for k, x in lines.items()
+            }
         owners = {line: labels[name] for name, line in lines.items()}
         color = colors.of_lines(owners, table.runs)
         self.panels = {

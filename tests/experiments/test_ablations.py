@@ -310,6 +310,10 @@ def test_a_real_sweep_shows_its_field_and_the_bandwidth(lab, figures, compare):
     options = {"compute": 0.5, "network": "5mbit@2ms"}
     bars = compare([run], panel="time:algorithm", **options).panel.patches
     assert [bar.get_width() for bar in bars] == pytest.approx([0.5, step])
+    panel = compare([run], panel="time:algorithm", xscale="log", **options).panel
+    assert panel.get_xlim()[0] == pytest.approx(0.05)
+    with pytest.raises(ConfigError, match="needs network= and compute="):
+        compare([run], panel="efficiency:algorithm", network="1gbit")
     (bar,) = compare([run], panel="throughput:algorithm", **options).panel.patches
     assert bar.get_width() == pytest.approx(4 * run.run.batch_size / (0.5 + step))
     (bar,) = compare([run], panel="efficiency:algorithm", **options).panel.patches
@@ -322,6 +326,8 @@ def test_a_real_sweep_shows_its_field_and_the_bandwidth(lab, figures, compare):
     ((slow, fast),) = ([y for _, y in line] for line in seen.lines.values())
     assert [slow, fast] == pytest.approx([0.5 + step, 0.5], abs=1e-3)
     assert seen.kept == [run]
+    seen = compare([run], panel="algorithm", by="network=1gbit", **options)
+    assert "on 1gbit" in seen.out and "5mbit" not in seen.out
 
     # With stragglers, a worker of the ring waits only for its two neighbours.
     options = {"until": "end", "network": "1gbit", "against": "predicted"}
@@ -530,6 +536,35 @@ def test_one_client_is_not_the_share_of_all_clients(lab, compare):
     seen = compare(experiments.load(lab.root / "runs"), panel="participation")
     assert {x.get_text() for x in seen.panel.get_xticklabels()} == {"1", "1 client"}
     assert sorted(run.run.taking for run in seen.kept) == [1, 4]
+    for text, clients in {"1": 1, "1.0": 4}.items():
+        (run,) = compare(seen.kept, by=f"participation={text}", panel="steps").kept
+        assert run.run.taking == clients
+
+
+def test_a_sweep_sorts_counts_of_clients_as_numbers(made):
+    runs = [made(1, {"participation": x}) for x in (10, 1.0, 2)]
+    rows = sweep.settings(runs, ["participation"])
+    assert [row.values["participation"] for row in rows] == [1.0, 2, 10]
+
+
+def test_the_file_of_a_sweep_gives_an_exact_tie_to_its_first_row(lab, figures):
+    path = lab.config(where="simulate", algorithms=["gradient_allreduce"], steps=2)
+    words = "sweep", path, "--output", str(lab.root / "runs"), "--grid"
+    assert lab.main(*words, "clip_after=null,1e9")[0] == 0
+    rows = json.loads(next(lab.root.rglob("sweep.json")).read_bytes())["settings"]
+    assert rows[0]["mean"] == rows[1]["mean"]
+    assert [row["best"] for row in rows] == [True, False]
+
+
+def test_partitions_keep_their_own_lines_along_workers(made, compare):
+    losses = {("iid", 2): 2, ("iid", 4): 1, ("label", 2): 4, ("label", 4): 3}
+    runs = [made(x, {"sharding": s, "workers": n}) for (s, n), x in losses.items()]
+    seen = compare(runs, panel="steps/workers", by="sharding")
+    panels = last_points(seen.panel.figure).values()
+    assert [[*lines.values()] for lines in panels] == [[2, 4], [1, 3]]
+    options = {"panel": "speedup:workers", "until": 4}
+    assert "linear" in compare(runs, by="sharding", **options).lines
+    assert "linear" not in compare(runs, by="sharding=iid,label", **options).lines
 
 
 def test_gains_are_over_the_named_algorithm_or_else_the_all_reduce(made, compare):
@@ -547,6 +582,10 @@ def test_costs_may_be_those_of_an_epoch(made, compare):
         compare([run], until="epoch")
     run.summary["epochs"] = 0.5
     assert compare([run], until="epoch").rows[0]["measured s per epoch"] == "12"
+    seen = compare([run], until="epoch", against="steps", panel="algorithm")
+    assert [bar.get_width() for bar in seen.panel.patches] == [8]
+    with pytest.raises(ConfigError, match="another cost than epochs"):
+        compare([run], until="epoch", against="epochs")
 
 
 def test_one_algorithm_gains_over_its_first_row_or_the_first_values(made, compare):
@@ -567,6 +606,9 @@ def test_one_algorithm_gains_over_its_first_row_or_the_first_values(made, compar
 def test_totals_by_a_field_keep_a_metric_that_is_asked_for(ratios, compare):
     seen = compare(ratios, by="ratio", until="end", metric="loss", against="steps")
     assert "final loss" in seen.table[0] and "total steps" in seen.table[0]
+    options = {"by": "ratio", "until": "end", "metric": "consensus", "panel": "steps"}
+    assert "for costs beside it, give better=" in compare(ratios, **options).out
+    assert "total steps" in compare(ratios, better="lower", **options).table[0]
 
 
 def test_list_describes_arguments_that_share_a_line(lab):

@@ -26,6 +26,7 @@ LINES = {  # a command line: the flags in it that have no effect
     "compare runs --compute 1 --network wan": "",
     "compare runs --compute 1 --panel bandwidth/workers": "",
     "compare runs --network wan --panel time:workers --against bytes": "--against",
+    "compare runs --network wan --panel time:workers --until epoch": "--until",
     "compare runs --panel speedup:workers --until 1 --against bytes": "",
     "what-if --parameters 1e6 --overlap transfer": "--overlap",
     "what-if --synchronous 0": "--synchronous",

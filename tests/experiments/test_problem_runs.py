@@ -164,6 +164,6 @@ def test_compare_keeps_the_runs_from_before_and_after_an_edit(lab):
         runs += train(lab, problem, optimizer=optimizer)
     table = lab.root / "t.csv"
     assert experiments.compare(runs, panel="steps", table=table) == runs
-    with pytest.warns(UserWarning, match="compute has no effect without network"):
+    with pytest.warns(UserWarning, match="compute= has no effect without network="):
         experiments.compare(runs, panel="steps", compute=1)
     assert f"{SGD} (2)" in table.read_text("utf-8")

@@ -55,12 +55,21 @@ class Axes:
     usual: Sequence[str]  # bytes; or uplink and downlink, if there is a server
     links: Sequence[str]  # further columns of the table
     notes: Sequence[str]  # why some runs lack one of these columns
+    stated: Sequence[str]  # those of --against, if it is given
 
     def first_cost(self, per: str) -> str:
         """Return the cost that gives gains; ``per`` is the axis that divides costs."""
         if per and per not in self.known:
             raise ConfigError(
                 f"--until: these runs count no {per}. Use `step` or `end`."
+            )
+        if per and self.stated:
+            for axis in self.stated:
+                if axis in self.known and axis != per:
+                    return axis
+            raise ConfigError(
+                f"--against: must name another cost than {per}, by which --until "
+                f"divides. For the {per} of whole runs, use --until end."
             )
         axes = [axis for axis in (*self.drawn, *self.known) if axis in self.known]
         lengths = ("steps", "epochs", per) if per else ()  # equal for all methods
@@ -73,7 +82,9 @@ def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
     known = costs.known_axes(settings)
     axis = Panel.read(command.panel).axis
     usual, against = traffic.usual_costs(runs), command.against
+    stated = against
     if against is CompareCommand.against:  # the flag is not given
+        stated = ()
         in_rounds = "rounds" in known and rounds.are_counted(runs)
         against = ("rounds" if in_rounds else "steps", *usual, "seconds", "predicted")
         if (axis or command.by) and "predicted" in known:  # these show only the first
@@ -95,11 +106,9 @@ def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
             f"{', '.join(command.against) or 'nothing'}. `predicted` needs --network."
         )
     result = Panel.read(command.panel).result
-    if (
-        result in costs.PACES
-        and "predicted" not in known
-        and axis not in effects.OF_NETWORK
-    ):
+    has_network = "predicted" in known or axis in effects.OF_NETWORK
+    has_compute = command.compute or result == "time"
+    if result in costs.PACES and not (has_network and has_compute):
         raise ConfigError(
             f"--panel: {result} is predicted from counted messages, so it needs "
             "--network and --compute, such as 10gbit and 0.05. The measured speed is "
@@ -114,4 +123,4 @@ def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
             f"--panel: must be AXIS or training:AXIS, with one of {', '.join(known)}; "
             f"got {quote(command.panel)}. `predicted` needs --network."
         )
-    return Axes(axes, known, usual, links, [*unknown_links])
+    return Axes(axes, known, usual, links, [*unknown_links], stated)

@@ -84,7 +84,7 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> list[Finished]
             command = _command_of(paths, options)
             flags = [f"--{name}" for name, x in options.items() if x is not None]
             for sentence in idle_flags.describe(["compare", *flags], command):
-                warn(f"experiments.compare: {sentence.replace('--', '')}")
+                warn(f"experiments.compare: {sentence}")
             for line in sameness.cautions(found):
                 warn(line)
             found += base.read_runs(paths) if paths else []

@@ -213,7 +213,7 @@ class Comparison:
             return effects.of_field(table, table.by[0], cost)
         if panel.result in costs.PACES:
             cost = panel.result
-        elif command.against is not CompareCommand.against:  # the flag is given
+        elif self._axes.stated:
             cost = table.cost
         effect = self._on_axis(cost)
         if effect.field and effect.field == self._facet:
@@ -353,7 +353,8 @@ class Comparison:
 
     def _prediction_notes(self, network: str) -> list[str]:
         if len(networks := self._command._networks) > 1:
-            network = " and ".join(map(_rates.described, networks))
+            kept = {run.settings.get("network") for run in self.runs}
+            network = " and ".join(_rates.described(x) for x in networks if x in kept)
         caption = clock.caption(
             network, self._compute.asynchronous, self._size, self.runs
         )
@@ -374,6 +375,8 @@ class Comparison:
     def _hints(self) -> list[str]:
         """Name the flags that would change a doubtful default."""
         table = self._kept
+        if table.tuned_by and table.has_totals:
+            return ["This metric ranks no runs: for costs beside it, give --better."]
         if table.tuned_by:
             return ["This metric ranks no runs: --better or --until makes it a goal."]
         hints = []

@@ -159,6 +159,11 @@ def _compare(command: Any) -> _Rules:
         yield "compute", "without --network"
     if panel.result in costs.PACES:
         yield "against", f"on --panel {command.panel}, which shows predicted times"
+        if command.until in ("end", "epoch", "round"):
+            cure = f"for a time, use --panel {panel.axis}"
+            if panel.axis not in effects.OF_NETWORK:
+                cure += " --against predicted"
+            yield "until", f"on --panel {command.panel}; {cure}"
 
 
 def _doctor(command: Any) -> _Rules:

@@ -16,9 +16,10 @@ import runpy
 import shutil
 import subprocess
 import sys
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import changed_tests
 import pytest
@@ -103,20 +104,23 @@ def pytest_configure() -> None:
     doctest.OutputChecker.check_output = check_output
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_collection(session: pytest.Session) -> Generator[None, object, object]:
-    """Hide later algorithms from the tables of a release, which have no rows for them.
-
-    The tests themselves run with all algorithms.
-    """
+def later_algorithms(config: pytest.Config) -> list[str]:
+    """Name the algorithms that the release did not have."""
     from bagua_jax.algorithms import REGISTRY
 
-    released = (session.config.rootpath / ALGORITHMS).read_text("utf-8").split()
-    later = {name: REGISTRY.pop(name) for name in [*REGISTRY] if name not in released}
-    try:
-        return (yield)
-    finally:
-        REGISTRY.update(later)
+    released = (config.rootpath / ALGORITHMS).read_text("utf-8").split()
+    return [name for name in REGISTRY if name not in released]
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Load the release's table, which needs an oracle for each algorithm it sees."""
+    from bagua_jax.algorithms import REGISTRY
+
+    with mock.patch.dict(REGISTRY):
+        for name in later_algorithms(session.config):
+            del REGISTRY[name]
+        if (session.config.rootpath / "tests/table.py").exists():
+            importlib.import_module("table")
 
 
 def pytest_collection_modifyitems(
@@ -126,6 +130,8 @@ def pytest_collection_modifyitems(
     chosen = (config.rootpath / CHOSEN).read_text("utf-8").split()
     starts = tuple(f"{name}{end}" for name in chosen for end in ("[", "::", "/"))
     items[:] = [item for item in items if f"{item.nodeid}::".startswith(starts)]
+    later = tuple(f"[{name}]" for name in later_algorithms(config))
+    items[:] = [item for item in items if not item.name.endswith(later)]
     for item in items:  # tests catch this warning, which comes before a deadlock
         item.add_marker(pytest.mark.filterwarnings("error:.*the step stops forever"))
 

@@ -4,3 +4,12 @@ Those at this level are what algorithms are written with, and ``renamed`` keeps 
 names. Pickles and users' copies of our algorithms name them, so a module that moves
 needs a row in ``renamed.MODULES``.
 """
+
+import sys
+
+if sys.modules["bagua_jax"].__file__ is None:  # a folder without __init__.py
+    raise ImportError(
+        f"bagua_jax: the folder {sys.modules['bagua_jax'].__path__[0]} has the "
+        "package's name, and hides its editable install. Move your program into that "
+        "folder, or to one that does not contain it."
+    )

@@ -383,6 +383,10 @@ def test_editable_install_works_from_the_root_and_elsewhere(
         assert algorithms == package / "algorithms"
     listed = run(python, "-m", "bagua_jax.experiments", "list", cwd=tmp_path)
     assert "low_precision_decentralized" in listed
+    (tmp_path / "bagua_jax").mkdir()
+    command = [python, "-c", "from bagua_jax.algorithms import bytegrad"]
+    hidden = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert "hides its editable install" in hidden.stderr
 
 
 def test_pyproject_declares_the_bagua_jax_command():

@@ -107,7 +107,8 @@ def check_host() -> Iterator[Finding]:
             address = addresses.listening(hosts)
         except ValueError as error:
             # A run on this host alone does not need an address for other hosts.
-            yield Finding("WRONG" if hosts == 1 else "note", f"{who}: {error}")
+            kind = "WRONG" if hosts == 1 else "note"
+            yield Finding(kind, f"a run on {who} would stop with: {error}")
         else:
             yield Finding("ok", f"processes on {who} listen on {address}")
 

@@ -295,6 +295,7 @@ def test_the_first_program_has_the_stated_results_with_the_exact_mean(tmp_path: 
     assert f"sends {sent} bytes" in README.read_text("utf-8")
 
 
+@pytest.mark.release
 def test_the_first_program_uses_the_gpus_without_its_two_settings(tmp_path: Path):
     block = of("python")[0]
     code = re.sub("jax.config.update.*", "", block.text) + "print(mesh.size)"

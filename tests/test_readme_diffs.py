@@ -122,6 +122,7 @@ def train(model: str, loop: str) -> tuple[float, float]:
     return sent, np.mean(logits.argmax(1) == np.asarray(y).argmax(1))
 
 
+@pytest.mark.release_except("chain-plain", "exchange-plain", "local-nnx")
 @pytest.mark.parametrize("model", [PLAIN, NNX], ids=["plain", "nnx"])
 @pytest.mark.parametrize(
     ("loop", "diff", "share"),

@@ -87,6 +87,7 @@ def test_a_mark_that_names_no_case_fails_its_test(tmp_path):
     assert status == 1 and "no case has the id '2-a'" in said
 
 
+@pytest.mark.release
 def test_a_run_continues_until_a_file_or_a_flag_changes(tmp_path):
     subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
     (tmp_path / "test_x.py").write_text(STOPPING)

@@ -53,13 +53,7 @@ def marked(row):
     return pytest.param(row, marks=marks, id=row.id)
 
 
-@pytest.mark.release_except(
-    "bytegrad",
-    "decentralized",
-    "demo-learning_rate=0.015-topk=2",
-    "diloco-local_steps=3",
-    "gradient_allreduce",
-)
+@pytest.mark.release_except("bytegrad", "decentralized", "gradient_allreduce")
 @pytest.mark.parametrize("row", [marked(row) for row in ROWS])
 def test_every_algorithm_passes_check_algorithm(row):
     """Run the checks that users run on custom algorithms.

@@ -16,7 +16,7 @@ HERE = Path(__file__).parent
 RELEASES = sorted(path.parent.name for path in HERE.glob(f"*/{places.ARCHIVE}"))
 
 
-@pytest.mark.release_except("b9aecef4-devices", "b9aecef4-elastic")
+@pytest.mark.release_except("b9aecef4-devices")
 @pytest.mark.parametrize("place", places.COMMANDS)
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_run_continues_to_its_numbers(release, place, tmp_path, monkeypatch, devices):

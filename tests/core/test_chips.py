@@ -181,6 +181,7 @@ assert not chip_model.programs, chip_model.programs
 """
 
 
+@pytest.mark.release
 def test_optima_and_predictions_leave_a_tpu_alone():
     on_chips(THEORY, "tpu", 1)
 

@@ -125,6 +125,7 @@ def test_wrong_values_cause_no_traceback(answer, capsys, text):
     answer(capsys, text)
 
 
+@pytest.mark.release
 @few
 @given(text=wrong_texts())
 @example(text="!!python/object/apply:os.system ['touch started']")

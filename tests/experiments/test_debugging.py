@@ -315,6 +315,7 @@ def test_a_debugger_opens_in_the_frame_of_a_cell(way, monkeypatch):
     assert isinstance(error.__cause__, AttributeError)
 
 
+@pytest.mark.release_except("plain")
 @pytest.mark.parametrize(
     "fields", [{"task": "digits"}, EPOCHS], ids=["plain", "epochs"]
 )
@@ -391,7 +392,7 @@ def test_python_is_told_keywords(capsys):
 @pytest.mark.parametrize(
     "way", [data_parallel, exchange, local_training, *RUNS, simulate]
 )
-@pytest.mark.release_except("exchange", "plain_run", "federated", "simulate")
+@pytest.mark.release_except("exchange", "plain_run", "simulate")
 def test_debug_nans_names_the_line_of_a_method(way):
     with jax.debug_nans(True):
         error = error_of(way, change=makes_nan)
@@ -451,7 +452,7 @@ def test_debug_infs_names_the_line():
 
 @pytest.mark.parametrize("flag", ["debug_nans", "disable_jit"])
 @pytest.mark.parametrize("way", [plain_run, sweep, sampled, federated])
-@pytest.mark.release_except("plain_run-*")
+@pytest.mark.release_except("plain_run-debug_nans")
 def test_flags_change_no_result_of_a_run(way, flag, monkeypatch, tmp_path_factory):
     expected = way(change=discards_nan)[0].model()
     monkeypatch.chdir(tmp_path_factory.mktemp("again"))

@@ -76,6 +76,7 @@ def test_one_config_gives_the_same_numbers_and_bytes_everywhere(lab, own):
     assert len(sent) == 1
 
 
+@pytest.mark.release_except("1048576")
 @pytest.mark.parametrize("kept_bytes", [0, 2**20])
 def test_a_sweep_makes_and_hashes_data_once_for_each_seed(own, monkeypatch, kept_bytes):
     calls = []

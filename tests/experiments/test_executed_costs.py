@@ -149,7 +149,7 @@ def column(run, name):
     return experiments.frame([run])[name].to_numpy()
 
 
-@pytest.mark.release_except("simulate")
+@pytest.mark.release
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 def test_zero_one_adam_pays_for_the_phases_that_ran(lab, where):
     (run,) = trained(

@@ -182,6 +182,7 @@ def test_a_full_gradient_has_all_samples_of_its_worker(lab, plain, changes):
         assert lab.summary("descent")[name] == pytest.approx(lab.summary()[name], 1e-4)
 
 
+@pytest.mark.release
 def test_a_sweep_of_full_batches_equals_its_single_runs(lab, plain):
     common = UNEQUAL | {
         "batch_size": "full",

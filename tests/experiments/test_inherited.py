@@ -27,6 +27,7 @@ def storing(learning_rate):
     return optax.chain(optax.scale_by_adam(), scale)
 
 
+@pytest.mark.release_except("injected-resume_from-*")
 @pytest.mark.parametrize(
     ("name", "field", "rates"),
     [

@@ -364,7 +364,7 @@ def test_a_custom_partition_counts_as_data(session):
     assert trace(8).differences(trace(9)) == ("data",)
 
 
-@pytest.mark.release_except("ridge", "rate")
+@pytest.mark.release_except("rate")
 @pytest.mark.parametrize("edit", ["rows", "ridge", "start", "rate", "cap"])
 def test_problems_partials_and_schedules_repeat_only_their_runs(session, edit):
     def train(rows=1.0, ridge=1.0, start=1.0, rate=1.0, cap=1.0):

@@ -138,7 +138,6 @@ def written(c, plain):
     "SCAFFOLD0",
     "FedProx0",
     "FedAdam0",
-    "own FedNova0",
     "FedAvgM top-k0",
     "FedSGD1",
     "FedAvg4",

@@ -63,7 +63,7 @@ def test_the_command_lists_and_writes_notebooks(tmp_path, monkeypatch, capsys):
     assert argv[1:] == ["-m", "jupyterlab", "template.ipynb"]
 
 
-@pytest.mark.release_except("error_feedback")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ALL)
 def test_the_claims_of_each_study_hold(name: str):
     rows = studies.run(name)["rows"]

@@ -205,7 +205,7 @@ def assert_simulated(make, problem, errors):
     [
         ("fedavg", 1),
         later("fedavg", 2),
-        ("scaffold", 1),
+        later("scaffold", 1),
         ("one peer", 1),
         later("tracking", 1),
         later("decay", 1),

@@ -182,6 +182,7 @@ def refusal_of(name: str, options: dict, problem) -> str:
     return ""
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore")  # warnings that no guarantee is known
 def test_predict_raises_the_same_errors_as_the_algorithm():
     problem = theory.quadratic(8, np.ones(64), zeta=1.0, sigma=0.3)

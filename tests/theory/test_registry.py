@@ -85,7 +85,7 @@ def test_every_algorithm_is_in_one_of_the_three_lists():
     assert sorted(listed) == sorted(REGISTRY)
 
 
-@pytest.mark.release_except("acco", "deep_squeeze", "ef21_sgdm")
+@pytest.mark.release_except("acco")
 @pytest.mark.parametrize("name", WITH_CLOSED_FORM)
 def test_a_closed_form_agrees_with_the_code(name, known_to_be_linear):
     options = WITH_CLOSED_FORM[name]

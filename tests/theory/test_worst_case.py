@@ -718,7 +718,7 @@ METHODS = [  # name, options, its class of compressors, whether the optimum is s
 ]
 
 
-@pytest.mark.release_except("0", "8")
+@pytest.mark.release_except("8")
 @pytest.mark.parametrize("seed", range(2 * len(METHODS)))
 def test_a_proof_holds_on_drawn_quadratics_and_along_real_runs(seed):
     rng = np.random.default_rng(seed)

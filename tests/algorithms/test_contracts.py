@@ -39,8 +39,8 @@ EQUAL = [row for row in ONE_EACH if not row.own_params]
 # an element by one level: 1/255 of a range of about 1.
 EXACT = ("gradient_allreduce", "decentralized", "async_model_average")
 
-# `make check` runs these: one algorithm for each placement in the optimizer chain.
-FAST = ("bytegrad", "decentralized", "demo-learning_rate=0.015-topk=2")
+# `make check` runs these: one algorithm before the optimizer, and one after it.
+FAST = ("bytegrad", "decentralized")
 
 
 def test_the_test_table_lists_every_registered_algorithm():

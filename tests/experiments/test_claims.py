@@ -222,6 +222,7 @@ def test_a_diverged_run_counts_as_finished(lab):
     assert status == 0 and "finished before" in out
 
 
+@pytest.mark.release
 def test_a_run_that_ends_above_its_first_loss_is_marked_and_gets_advice(lab):
     steep = {"name": "sgd", "learning_rate": 2.5}
     rises = {"name": "gradient_allreduce", "label": "rises", "optimizer": steep}

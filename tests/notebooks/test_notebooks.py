@@ -71,6 +71,7 @@ def test_the_claims_of_each_study_hold(name: str):
     assert all(isinstance(row, studies.Row) for row in rows)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", ALL)
 def test_study_follows_the_notebook_conventions(name: str):
     """The question comes first, cells are short, and assertions come last."""
@@ -82,7 +83,6 @@ def test_study_follows_the_notebook_conventions(name: str):
         assert len(cell.source.splitlines()) <= 18, cell.source
 
 
-@pytest.mark.quick
 def test_study_opens_as_a_notebook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     for kind in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR", "JUPYTER_CONFIG_DIR"):
         monkeypatch.setenv(kind, str(tmp_path / kind))

@@ -356,6 +356,7 @@ def test_sdist_contains_each_package_file_once_and_no_links(
     assert sorted(n for n in in_package if n.endswith(SHIPPED)) == sorted(expected)
 
 
+@pytest.mark.release
 def test_sdist_builds_the_same_wheel(sdist: Path, wheel: Path, tmp_path: Path):
     with tarfile.open(sdist) as archive:
         safely = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}

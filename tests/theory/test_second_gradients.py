@@ -17,7 +17,7 @@ from bagua_jax.experiments.studies.measure import (
 pytestmark = pytest.mark.quick
 
 
-@pytest.mark.release_except("False")
+@pytest.mark.release
 @pytest.mark.parametrize("is_full", [False, True])
 def test_extragradient_has_the_same_noise_twice_or_once(is_full):
     def make(rate):

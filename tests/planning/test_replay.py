@@ -218,10 +218,13 @@ def test_every_algorithm(agrees, row, place):
     start = jax.tree.map(lambda x: rng.normal(size=x.shape).astype("f4"), checks.long())
     loop = table.training(place(4), row, jax.device_put(start))
     first, targets = loop.init(), table.targets(4)
+    # 24 is past the longest warm-up. CocktailSGD has none, and it rounds and selects,
+    # so one element that a last bit sends to another level soon changes others.
+    steps = 8 if row.algorithm == "cocktail_sgd" else 24
 
     def train():
         state = first
-        for _ in range(24):  # past the longest warm-up
+        for _ in range(steps):
             state = loop.step(state, targets)
         return state[0]
 

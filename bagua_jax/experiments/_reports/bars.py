@@ -26,6 +26,7 @@ def plot(
         panel.barh(rows, compute, **_COMPUTE)
         panel.barh(rows, means - compute, left=compute, **_COMMUNICATION)
     else:
+        compute = ()
         panel.barh(rows, means, color=[color[line] for line in points["line"]])
     panel.hlines(rows, means - errors, means + errors, "#777777", linewidth=1)
     is_log = layout.xscale == "log" and any(means > 0)
@@ -41,7 +42,7 @@ def plot(
     panel.set_ylim(len(rows) - 0.4, -0.6)
     panel.margins(x=0.3)
     if is_log:  # the axis would begin where the shortest part ends
-        ends = [x for x in (*means, *points.get("compute", ())) if x > 0]
+        ends = [x for x in (*means, *compute) if x > 0]
         left = min(ends) / 10
         panel.set_xlim(left, max(ends) * (max(ends) / left) ** 0.3)
     panel.locator_params(

@@ -77,7 +77,15 @@ sys.exit(failed > 0 or tried == 0)
 """
 
 
-@pytest.mark.parametrize("name", SESSIONS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.release)
+        if name in ("compressors.md", "theory.md")
+        else name
+        for name in SESSIONS
+    ],
+)
 def test_the_examples_of_a_page_print_their_output_in_a_fresh_python(name, tmp_path):
     # Remove the fences, or doctest would read a closing fence as expected output.
     text = re.sub(r"^```.*$", "", PAGES[name], flags=re.MULTILINE)

@@ -286,6 +286,7 @@ def test_the_first_diff_sends_a_quarter_of_a_plain_steps_bytes(loop: str):
     assert new_loss == pytest.approx(plain_loss, rel=0.05)
 
 
+@pytest.mark.release
 def test_the_first_program_has_the_stated_results_with_the_exact_mean(tmp_path: Path):
     block = of("python")[0]
     exact = block.text.replace("bytegrad", "gradient_allreduce")
@@ -315,6 +316,7 @@ def test_the_table_is_what_the_command_prints(tmp_path: Path):
     assert min(float(accuracy) for _, accuracy, *_ in found) > int(least)
 
 
+@pytest.mark.release
 def test_shell_blocks_run_in_order(tmp_path: Path):
     for block in of("yaml"):
         (tmp_path / "pasted.yaml").write_text(block.text, encoding="utf-8")

@@ -151,6 +151,7 @@ def test_marina_tosses_a_new_coin_at_every_step():
     assert 0 < np.mean(tosses) < 1
 
 
+@pytest.mark.release
 def test_cocktail_sgd_draws_a_new_mask_for_each_step_and_bucket():
     """The mask differs per bucket and per step, and is the same for all workers."""
     options = {"axis_name": AXIS, "ratio": 0.5, "bucket_bytes": 4}

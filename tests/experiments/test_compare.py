@@ -213,6 +213,7 @@ def test_tasks_are_not_ranked_against_each_other(lab):
         assert status == 0, err
 
 
+@pytest.mark.release
 def test_runs_that_cannot_be_read_are_left_out_and_named(lab):
     names = ["gradient_allreduce", "bytegrad", "decentralized"]
     lab.run(where="simulate", algorithms=names)
@@ -262,6 +263,7 @@ CURVE = """Step;train_loss;val_excess_loss;seconds
 """
 
 
+@pytest.mark.release
 def test_curves_of_other_programs_are_compared_with_ours(lab):
     lab.run(where="simulate", algorithms=["bytegrad"])
     (lab.root / "torch.csv").write_text(CURVE)

@@ -108,6 +108,7 @@ def test_runs_that_are_left_out_are_reported_with_the_reason(lab):
     assert f"not compared: {earlier}: steps 4, now 6" in " ".join(out.split())
 
 
+@pytest.mark.release
 def test_an_earlier_run_with_the_same_label_but_other_arguments_is_left_out(lab):
     lab.run("--algorithms", "late", **MORE)
     other = [
@@ -120,6 +121,7 @@ def test_an_earlier_run_with_the_same_label_but_other_arguments_is_left_out(lab)
         assert left["because"] == "algorithm.local_steps 2, now 3"
 
 
+@pytest.mark.release
 def test_only_one_of_two_unlisted_runs_with_the_same_label_is_compared(lab):
     for period in (2, 3):
         own = f"[{{name: async_model_average, local_steps: {period}, label: mine}}]"

@@ -418,7 +418,15 @@ def test_scientific_notation_is_a_number(tmp_path):
     assert config.load(path).optimizer.learning_rate == 1e-3
 
 
-@pytest.mark.parametrize("name", SHIPPED)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.release)
+        if name in ("frontier", "loss_table", "loss_table_gpu")
+        else name
+        for name in SHIPPED
+    ],
+)
 def test_a_resolved_config_round_trips_through_yaml(tmp_path, name):
     for run in shipped_runs(name):
         path = tmp_path / "config.yaml"

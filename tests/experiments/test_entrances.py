@@ -95,7 +95,7 @@ def test_a_sweep_makes_and_hashes_data_once_for_each_seed(own, monkeypatch, kept
         assert [*map(calls.count, ["make", "hash", "judge"])] == [2, 2, judged]
 
 
-@pytest.mark.release_except("loss-turns", "init-batched")
+@pytest.mark.release_except("loss-turns")
 @pytest.mark.parametrize("way", ["batched", "turns", "devices", "epochs"])
 @pytest.mark.parametrize("part", ["loss", "init", "evaluate"])
 def test_each_seed_has_the_statistics_of_its_data(own, monkeypatch, capsys, part, way):

@@ -176,6 +176,7 @@ def test_zero_one_adam_pays_for_the_phases_that_ran(lab, where):
     np.testing.assert_allclose(cumulative(steps, traffic.sent(half)), right / 2)
 
 
+@pytest.mark.release
 def test_equal_methods_cost_the_same_whatever_their_arguments_are_called(lab):
     groups = {"name": "hierarchical_averaging", "periods": {4: None}, "warmup_steps": 6}
     local = "local_sgd(local_steps=4, warmup_steps=6)"
@@ -216,6 +217,7 @@ def test_workers_wait_as_often_as_a_coin_says(devices):
     assert coin.priced.step == pytest.approx(right, rel=0.02)
 
 
+@pytest.mark.release
 def test_a_resumed_run_goes_on_in_its_phases_which_may_have_equal_shares(lab):
     method = "phased_methods:equal_shares"
     (first,) = trained(lab, method, steps=2)

@@ -144,6 +144,7 @@ def test_a_weighted_task_sends_nothing_in_local_steps(lab, plain):
     assert [x["step"] for x in lab.lines("local_sgd") if "eval/x0" in x] == [0, 4, 8]
 
 
+@pytest.mark.release
 def test_a_checkpoint_has_the_server_once_and_the_clients_that_had_a_turn(lab, plain):
     changes = {
         "workers": 100_000,
@@ -156,6 +157,7 @@ def test_a_checkpoint_has_the_server_once_and_the_clients_that_had_a_turn(lab, p
     assert saved[".params"].shape == (4,) and max(x.size for x in saved.values()) == 24
 
 
+@pytest.mark.release
 def test_start_from_takes_the_model_of_the_server_inside_a_round(lab, plain):
     first = {
         "participation": 2,

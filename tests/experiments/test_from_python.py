@@ -104,6 +104,7 @@ def test_objects_stand_for_names_in_arguments():
     assert tx.update(1.0, tx.init(0.0))[0] == -6
 
 
+@pytest.mark.release
 def test_a_sweep_has_the_folders_and_numbers_of_the_command(lab, monkeypatch):
     file = lab.config(where="simulate", algorithms=["bytegrad"])
     assert lab.main("sweep", file, "--grid", "seed=0..2")[0] == 0
@@ -118,6 +119,7 @@ def test_a_sweep_has_the_folders_and_numbers_of_the_command(lab, monkeypatch):
         assert run.summary["wire"] == other.summary["wire"]
 
 
+@pytest.mark.release
 def test_closures_differ_and_train_again_but_a_baseline_does_not():
     def train(*factors, **options):
         methods = ["gradient_allreduce", *map(scaled_by, factors)]

@@ -135,7 +135,7 @@ GRIDS = {  # fields, the swept number, the name of the compiled step, lowered li
 }
 
 
-@pytest.mark.release_except("large", "devices", "rounds")
+@pytest.mark.release_except("large", "devices")
 @pytest.mark.parametrize("name", GRIDS)
 def test_a_grid_compiles_once_and_equals_a_single_run(
     lab, sweep, compiled, monkeypatch, name
@@ -223,6 +223,7 @@ def test_a_number_is_no_input_if_that_would_change_a_result(
     assert needed == [("algorithm", name)] * is_needed
 
 
+@pytest.mark.release
 def test_a_number_that_is_needed_at_compile_time_is_named(lab, sweep):
     fields = STEPS | {"algorithms": [{"name": "scaffnew", "local_steps": 1}]}
     grid = "algorithms.scaffnew.probability=0.25,0.5", f"{RATE}=0.01,0.03"

@@ -67,6 +67,7 @@ def test_a_run_has_the_problems_rows_start_and_loss(lab, name):
     assert [run.model()[k] for k in "ab"] == approx(x, rounding)
 
 
+@pytest.mark.release
 def test_a_run_draws_with_replacement_and_reaches_the_floor(lab):
     problem = theory.from_loss(lambda x, y: ((x - y) ** 2).mean() / 2, 0.0, Y, 3)
     fields = {"steps": 4000, "eval_every": 5, "optimizer": {"learning_rate": 0.3}}
@@ -126,6 +127,7 @@ def test_without_an_optimum_the_loss_is_recorded(lab):
     assert run.summary["eval/loss"] == approx(due)
 
 
+@pytest.mark.release
 def test_compare_takes_only_these_runs_and_returns_the_best(lab, capsys):
     problem = theory.from_loss(squares, np.ones(2), (A, Y))
     rates = np.logspace(-2, -1, 4)

@@ -56,6 +56,7 @@ def compiled_gain(gbit):
     return plain / new
 
 
+@pytest.mark.release
 @pytest.mark.plan
 def test_on_a_slow_link_the_report_advises_the_change_up_to_a_speed(
     compiler, capsys, monkeypatch

@@ -270,6 +270,7 @@ def test_every_check_has_a_faulty_example_algorithm():
     assert noticed == {check.__name__ for check in testing.CHECKS}
 
 
+@pytest.mark.release
 def test_check_algorithm_accepts_the_exact_mean_with_an_oracle_and_byte_count(devices):
     oracle = (lambda x: {"x": x, "v": 0 * x}, lambda s, g, t: sgd(s, g))
     testing.check_algorithm(

@@ -206,7 +206,7 @@ def assert_simulated(make, problem, errors):
         ("fedavg", 1),
         later("fedavg", 2),
         later("scaffold", 1),
-        ("one peer", 1),
+        later("one peer", 1),
         later("tracking", 1),
         later("decay", 1),
         later("gossip", 1),
@@ -254,6 +254,7 @@ def test_estimates_have_honest_errors(name, quick):
     assert_simulated(make, ridge_problem(), errors)
 
 
+@pytest.mark.release
 def test_controls_that_cancel_in_the_mean_still_change_the_noise(quick):
     data = FEATURES[[0] * N], 3 * LABELS  # all workers have one Hessian
     problem = theory.from_loss(ridge, START, data, 1)
@@ -262,6 +263,7 @@ def test_controls_that_cancel_in_the_mean_still_change_the_noise(quick):
     assert found.floor == approx(due, 1e-6)
 
 
+@pytest.mark.release
 def test_features_of_very_unequal_scales(quick):
     data = FEATURES * [300, 0.1], LABELS
     moments = Moments(scaffold, 3, data=data)
@@ -272,6 +274,7 @@ def test_features_of_very_unequal_scales(quick):
     assert moments.rate(1.00001 * found.largest_learning_rate) > 1
 
 
+@pytest.mark.release
 def test_a_transform_sees_the_tree_and_a_loss_may_add_its_rows(quick):
     def loss(params, batch):
         x = jnp.append(params["a"], params["b"])

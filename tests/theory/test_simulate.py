@@ -46,6 +46,7 @@ def test_every_spelling_gives_the_same_steps(mine):
     assert theory.predict(ours, PLAIN, learning_rate=0.1).rate == approx(0.64)
 
 
+@pytest.mark.release
 def test_a_class_of_compressors_replaces_that_of_a_partial():
     ours = partial(algorithms.ef21, compressor=compressors.topk(0.75))
     losses = {"workers": 1, "smoothness": 1.0, "strong_convexity": 0.1}
@@ -100,6 +101,7 @@ def test_mistakes_are_named():
         theory.simulate(optax.sgd, problem, learning_rate=0.1, steps=1)
 
 
+@pytest.mark.release
 def test_it_needs_no_extra_and_no_linear_method():
     code = """
 import sys

@@ -39,6 +39,7 @@ def sgd_by_hand(hessians, gradients, h, rate, batch_size):
     return np.trace(moments.reshape(d, d)), 1 / np.linalg.eigvalsh(second)[-1]
 
 
+@pytest.mark.release
 def test_a_logistic_floor_is_that_of_the_expansion_and_near_a_simulation(monkeypatch):
     def loss(x, batch):
         return jnp.logaddexp(0, -batch[1] * (batch[0] @ x)).mean() + 0.05 * x @ x

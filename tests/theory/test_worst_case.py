@@ -284,6 +284,7 @@ def test_opposite_deviations_do_not_share_an_error():
     assert prove(make, workers=3, **given).rate > 0.91
 
 
+@pytest.mark.release
 def test_the_matrix_of_reduced_workers_is_that_of_their_function():
     proof = prove(ef21p_diana, 0.2, 3, omega=1, delta=0.8, params=VECTOR).lyapunov
     rng = np.random.default_rng(0)

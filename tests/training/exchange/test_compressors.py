@@ -149,6 +149,7 @@ def test_fsdp_sends_a_fifth_and_differentiates_at_the_rounded_weights(name):
         ]
 
 
+@pytest.mark.release
 def test_sharded_gradients_of_micro_batches_stay_sharded():
     def grad_fn(p, xs):
         add = lambda total, x: jax.tree.map(  # noqa: E731

@@ -235,6 +235,7 @@ def test_complex_gradients_are_compressed(name):
     assert sent(small) < 0.3 * sent(plain)
 
 
+@pytest.mark.release
 def test_a_state_for_real_gradients_is_named_with_a_cure():
     workers = Workers.simulate(2, "data")
 

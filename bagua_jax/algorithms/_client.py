@@ -14,7 +14,13 @@ from jax.typing import ArrayLike
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import briefings, checks, replication, state_fields, structures
 from bagua_jax._internal.jaxprs.weighting import with_weights
-from bagua_jax._internal.local_steps import Briefing, Place, Reader, UnequalSteps
+from bagua_jax._internal.local_steps import (
+    LINK_RECORDS,
+    Briefing,
+    Place,
+    Reader,
+    UnequalSteps,
+)
 from bagua_jax._internal.worker_weights import is_one
 from bagua_jax.primitives import AxisName, collectives
 
@@ -167,6 +173,7 @@ class Client:
         names = [*numbers]
         is_single = len(values) == 1
 
+        @self._briefing.in_a_branch()
         def end(carry):
             old, _ = carry
             new = (exchange(*old),) if is_single else tuple(exchange(*old))
@@ -196,6 +203,13 @@ class Client:
         Call it in the step or in the function of :meth:`at_end`, and not inside a loop
         or a branch of ``jax.lax``. Outside of a config's run it does nothing.
 
+        ``uplink_bytes`` and ``downlink_bytes`` state what this worker has sent and got
+        in this step. Each replaces the counted link in the run's results; a server adds
+        only the model's state, such as BatchNorm's. Several calls add up, and so do the
+        steps of a round of ``local_epochs``. A step without a call costs nothing. A
+        negative, infinite or NaN value ends the run with an error. The bytes between
+        devices, and the times that follow from them, stay those of the program.
+
         Raises:
             ValueError: if a value is not a scalar.
         """
@@ -206,9 +220,11 @@ class Client:
                     f"{jnp.shape(value)}. Record its norm or its mean."
                 )
             if self._briefing.facts:
-                self._briefing.numbers[name] = jnp.asarray(
-                    value, jnp.result_type(float)
-                )
+                recorded = self._briefing.numbers
+                number = jnp.asarray(value, jnp.result_type(float))
+                if name in LINK_RECORDS:
+                    number = _add_bytes(recorded.get(name, jnp.nan), number)
+                recorded[name] = number
 
     @property
     def _after_warmup(self) -> jax.Array:
@@ -237,6 +253,12 @@ class Client:
     def _next_count(self) -> jax.Array:
         is_inside = self._place and not self._place.is_last
         return self.count if is_inside else branches.increment(self.count)
+
+
+def _add_bytes(total: ArrayLike, size: jax.Array) -> jax.Array:
+    """Add to a total that is NaN at first. No later sum can hide an invalid size."""
+    is_valid = (size >= 0) & (size < jnp.inf)
+    return jnp.where(jnp.isnan(total), 0, total) + jnp.where(is_valid, size, jnp.inf)
 
 
 def _in_dtype_of(new: Any, old: Any) -> Any:

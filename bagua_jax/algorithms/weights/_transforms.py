@@ -12,6 +12,7 @@ import optax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision, remainders, state_fields
 from bagua_jax._internal.extra_args import given_to
+from bagua_jax._internal.local_steps import LINK_RECORDS, Briefing
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.workarounds import differences
 from bagua_jax.algorithms import _client, _first_update
@@ -213,12 +214,14 @@ def _with_warmup(
 
     Pickled transforms of earlier versions pass only the first three arguments.
     """
-    numbers = client._briefing.numbers if client else {}  # of `client.record`
+    briefing = client._briefing if client else Briefing()
+    numbers = briefing.numbers  # of `client.record`
 
     def with_count(state, count):
         return state_fields.changed(state, roles.counter, lambda _: count)
 
     def step_or_warm_up(updates, state, params, plan):
+        @briefing.in_a_branch()
         def regular_step(carry):
             x, new = step(updates, carry[1], params, plan)
             return x, new, {name: numbers[name] for name in carry[2]}
@@ -227,6 +230,11 @@ def _with_warmup(
             x, old, recorded = carry
             mean = primitives.exact_mean(x, plan, axis_name=axis_name)
             new = state_fields.changed(old, roles.model_copy, partial(_copies, mean))
+            size = float(sum(leaf.nbytes for leaf in jax.tree.leaves(x)))
+            recorded = {  # the step does not run, so it cannot record this mean
+                name: jnp.nan_to_num(value) + size if name in LINK_RECORDS else value
+                for name, value in recorded.items()
+            }
             return primitives.worker_local(mean, axis_name), new, recorded
 
         if client and roles.counter not in state_fields.read(state):

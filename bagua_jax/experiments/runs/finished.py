@@ -10,7 +10,7 @@ from bagua_jax._internal.system import extras, local_folders
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run, _keywords
 from bagua_jax.experiments.config.messages import RunError, unknown
-from bagua_jax.experiments.runs import _fields, _timetable, _undefined
+from bagua_jax.experiments.runs import _fields, _origins, _timetable, _undefined
 from bagua_jax.experiments.runs._files import (
     corrections,
     format_1,
@@ -306,6 +306,9 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
 def _traffic(run: Finished, name: str) -> list[float]:
     """Return a worker's bytes up to each record; NaN if they were not counted."""
     steps = [record["step"] for record in run.metrics]
+    recorded = _origins.recorded_totals(run.summary, name.removesuffix("_bytes"))
+    if recorded is not None:
+        return recorded[steps].tolist()
     if name in (table := run.summary.get(_timetable.KEY, {})):
         return _timetable.totals(table, table[name])[steps].tolist()
     facts = run.summary | (run.summary.get("wire") or {})

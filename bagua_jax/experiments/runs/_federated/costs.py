@@ -46,6 +46,11 @@ def of_population(run: Run, facts: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def state_bytes(roles: Roles) -> float:
+    """Return the size of the model's state, which takes both links in each round."""
+    return size_of(model_state(roles.shapes))
+
+
 def links(roles: Roles, task: Task, messages: dict[str, Any]) -> dict[str, Any]:
     """Add to an algorithm's messages what the runner moves for it.
 
@@ -55,7 +60,7 @@ def links(roles: Roles, task: Task, messages: dict[str, Any]) -> dict[str, Any]:
         messages: ``link_facts`` of the algorithm, for a client that takes part.
     """
     moved = _moved_fields(roles, task)
-    state = size_of(model_state(roles.shapes))
+    state = state_bytes(roles)
 
     def of_round(link: str, of_step: Parts) -> Parts:
         parts = {name: size * roles.period for name, size in of_step.items()}

@@ -207,7 +207,10 @@ class Epochs:
 
 
 class _Means:
-    """The mean of each number over the steps of a client that report it."""
+    """The mean of each number over the steps of a client that report it.
+
+    Recorded bytes are added up instead.
+    """
 
     def __init__(self, cohort: int, recorded: Sequence[str]):
         self._names = reports.names(recorded)
@@ -237,4 +240,5 @@ class _Means:
                 column = self._names.index(reports.OF_METHOD + name)
                 sums[:, column] += np.where(np.isnan(last), 0, last)
                 counts[:, column] += ~np.isnan(last)
-            return sums / counts
+            is_sum = [name in reports.LINKS for name in self._names]
+            return sums / np.where(is_sum, 1, counts)

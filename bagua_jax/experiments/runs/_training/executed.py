@@ -7,7 +7,7 @@ import numpy as np
 
 from bagua_jax import wire
 from bagua_jax.experiments.config import Run
-from bagua_jax.experiments.runs import _timetable
+from bagua_jax.experiments.runs import _origins, _timetable
 from bagua_jax.experiments.runs._training import links
 from bagua_jax.experiments.tasks import Task
 
@@ -31,6 +31,8 @@ def with_timetable(
         counts: for each step, the number of updates before it.
     """
     facts = dict(stated)
+    if expected := links.expected(run, task, params, counts):
+        facts[_origins.KEY] = dict.fromkeys(expected, _origins.EXPECTED)
     found = links.timetable(run, task, params)
     if found is None:
         return facts

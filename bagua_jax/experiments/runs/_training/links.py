@@ -5,7 +5,7 @@ import dataclasses
 import functools
 import math
 import warnings
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -46,6 +46,7 @@ class Counted:
 
     table: _timetable.Timetable
     kinds: list[_Step]
+    expected: list[list[str]]  # for each kind, the costs that depend on stated shares
 
 
 # The runs of a sweep share them.
@@ -53,7 +54,9 @@ _traces: dict[Any, "_Trace"] = _caches.new()
 _timetables: dict[Any, Counted | None] = _caches.new()
 
 
-def link_facts(run: Run, task: Task, params: Any) -> dict[str, Any]:
+def link_facts(
+    run: Run, task: Task, params: Any, recorded: Collection[str] = ()
+) -> dict[str, Any]:
     """Count what a worker would send to a server and get back, in bytes per step.
 
     The algorithm is traced, which needs no devices and compiles nothing.
@@ -62,6 +65,7 @@ def link_facts(run: Run, task: Task, params: Any) -> dict[str, Any]:
         run: the run.
         task: its task.
         params: parameters of one worker, or their shapes.
+        recorded: the links that the method has recorded; they need no count.
 
     Returns:
         ``uplink_bytes_per_worker`` and ``downlink_bytes_per_worker``, and the same with
@@ -80,11 +84,29 @@ def link_facts(run: Run, task: Task, params: Any) -> dict[str, Any]:
         if step.links.reason:
             facts.setdefault(_REASON, step.links.reason)
     facts["link_parts"] = {"per": "step of a worker"} | steps[0].parts
-    if reason := facts.get(_REASON):
-        known = facts["uplink_bytes_per_worker"] is not None
-        what = "downlink is" if known else "uplink and the downlink are"
-        warning.warn(f"{run.label}: the {what} unknown: {reason}")
+    unknown = [
+        link
+        for link in ("uplink", "downlink")
+        if link not in recorded and any(getattr(x.links, link) is None for x in steps)
+    ]
+    if unknown:
+        what = f"{' and the '.join(unknown)} {'are' if unknown[1:] else 'is'}"
+        warning.warn(f"{run.label}: the {what} unknown: {facts[_REASON]}")
+    else:
+        facts.pop(_REASON, None)
     return facts
+
+
+def expected(run: Run, task: Task, params: Any, counts: Sequence[int]) -> list[str]:
+    """Name the costs that depend on stated shares, because coins or data choose.
+
+    The arguments are those of :func:`link_facts`, and the counts of the run's steps.
+    """
+    if found := timetable(run, task, params):
+        kinds = np.unique(found.table.order[counts])
+        return sorted({cost for kind in kinds for cost in found.expected[kind]})
+    trace = _trace(run, task, params)
+    return trace.expected(Taken(), trace.stated[0])
 
 
 def in_words(parts: Parts | None) -> str:
@@ -145,7 +167,7 @@ def timetable(run: Run, task: Task, params: Any) -> Counted | None:
         UserWarning: if the algorithm's counters cannot run alone.
     """
     trace = _trace(run, task, params)
-    if run.steps > _MAX_STEPS or not trace.varies:
+    if run.steps > _MAX_STEPS or not trace.forks:
         return None
     # A user's method may choose its periods by the learning rate, or by its seed.
     differs = names.is_own(run.algorithm.name) and _numbers(run) != trace.numbers
@@ -211,9 +233,33 @@ class _Trace:
         return [self._count(Taken()), self._count(Taken(warmup=True))]
 
     @functools.cached_property
-    def varies(self) -> bool:
-        """Whether branches differ in their costs."""
-        return bool(_timetable.forks(self.jaxpr, self.axes))
+    def forks(self) -> dict[int, Any]:
+        """The equations whose branches differ in their costs, by their ids."""
+        return _timetable.forks(self.jaxpr, self.axes)
+
+    def expected(self, taken: Taken, step: _Step) -> list[str]:
+        """Name the costs of a step that change with the shares of its open branches."""
+        rng = np.random.default_rng(0)  # unrelated shares, so that no changes cancel
+        shares = {
+            place: rng.dirichlet(np.ones(len(taken.shares(eqn)))).tolist()
+            for place, eqn in self.forks.items()
+            if place not in taken.decided
+        }
+        if not shares:
+            return []
+        other = self._count(Taken(taken.warmup, {**taken.decided, **shares}))
+        pairs = {
+            "bytes": (step.links.uplink, other.links.uplink),
+            "uplink": (step.links.uplink, other.links.uplink),
+            "downlink": (step.links.downlink, other.links.downlink),
+            "epochs": (step.work[:2], other.work[:2]),
+            "rounds": (step.work[2], other.work[2]),
+        }
+        return [
+            cost
+            for cost, pair in pairs.items()
+            if not np.allclose(*np.array(pair, float), rtol=1e-9, equal_nan=True)
+        ]
 
     def timetable(self, run: Run) -> Counted | None:
         try:
@@ -226,7 +272,8 @@ class _Trace:
                 f"because its counters do not run alone: {describe_exception(error)}."
             )
             return None
-        return Counted(table, [*map(self._count, table.kinds)])
+        kinds = [*map(self._count, table.kinds)]
+        return Counted(table, kinds, [*map(self.expected, table.kinds, kinds)])
 
     def _count(self, taken: Taken) -> _Step:
         peers, n = next(iter(self.axes.items()))

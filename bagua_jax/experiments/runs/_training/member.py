@@ -51,6 +51,10 @@ _MAX_SKIPS = 10
 """Consecutive skipped steps after which the run fails."""
 
 
+class _InvalidBytes(RunError):
+    """A method has recorded bytes that no message can have."""
+
+
 class Member:
     """One of the runs that a program trains, with the files that it writes.
 
@@ -268,6 +272,7 @@ class Member:
         records, end = [], None
         numbers = reports.unpack(table, self.source(self._task).needs.records)
         losses = numbers[reports.LOSS]
+        links = [name for name in reports.LINKS if name in numbers]
         self.seconds["steps"] += stretch["seconds"]
         try:
             # Rows are contiguous, so that a mean does not depend on the group's length.
@@ -278,8 +283,12 @@ class Member:
                 if are_skipped[i]:
                     of_step = {name: x[i] for name, x in numbers.items()}
                     records.append(self._skipped(program.workers, taken, of_step))
+                    records[-1] |= reports.bytes_of_skipped(of_step)
                 else:
                     self._require_bounded(program.workers, taken, losses[i], means[i])
+                    for name in links:
+                        sizes = numbers[name][i]
+                        self._require_bytes(program.workers, taken, name, sizes)
                     records.append({"step": taken, "train/loss": means[i]})
                     records[-1] |= reports.further_means(numbers, i)
                 if self._first_loss is None:
@@ -287,13 +296,13 @@ class Member:
             if model is not None:
                 beat("evaluating", self.run.label, step)
                 records[-1] |= self.evaluate(program, judge, model, state, means[-1])
-        except Diverged as error:
+        except (Diverged, _InvalidBytes) as error:
             end = error
         self.write(records, {"step": step, **stretch})
         if end is None:
             return records[-1]
         self.end = end
-        if self.run.algorithm.may_diverge:
+        if self.run.algorithm.may_diverge and isinstance(end, Diverged):
             self.folder.say(f"diverged: {end}")
             self.finish(program, diverged=True)
         return {}
@@ -331,6 +340,20 @@ class Member:
             f"the training loss is {loss:.6g} on step {step}{first}. "
             f"{_divergence_advice(self.run)}"
         )
+
+    def _require_bytes(
+        self, workers: Workers, step: int, name: str, sizes: np.ndarray
+    ) -> None:
+        """Refuse the sizes [workers] that ``client.record`` has marked as infinite."""
+        if np.isinf(sizes).any():
+            first = np.arange(len(sizes)) == np.isinf(sizes).argmax()
+            raise _InvalidBytes(
+                f"client.record: {name.removeprefix(reports.OF_METHOD)} must be finite "
+                f"and at least 0, but it is negative, infinite or NaN in "
+                f"{self.run._unit} {step} on {self._name(workers, step, first)}. "
+                "Record 0 for a message that is not sent. To see the value, record it "
+                "under another name."
+            )
 
     def _name(self, workers: Workers, step: int, which: np.ndarray) -> str:
         """Name some of the workers that took a step."""

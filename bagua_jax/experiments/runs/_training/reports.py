@@ -11,10 +11,13 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import ArrayLike, DTypeLike
 
+from bagua_jax._internal.local_steps import LINK_RECORDS
+
 LOSS = "train/loss"
 IS_FINITE = "is_finite"  # 1 if loss and gradient are finite, or if nobody looked
 SKIPS = "skips"  # consecutive skipped steps up to this one
 OF_METHOD = "method/"  # before a name of ``client.record``
+LINKS = {OF_METHOD + name: name.removesuffix("_bytes") for name in LINK_RECORDS}
 
 _ALWAYS = {LOSS: np.nan, IS_FINITE: 1, SKIPS: 0}  # with the value if it is not given
 
@@ -42,6 +45,18 @@ def unpack(table: np.ndarray, recorded: Iterable[str]) -> dict[str, np.ndarray]:
 def loss_in(table: jax.Array) -> jax.Array:
     """Return the losses of vectors [..., numbers]; others may be NaN on purpose."""
     return table[..., names(()).index(LOSS)]
+
+
+def bytes_of_skipped(numbers: Mapping[str, np.ndarray]) -> dict[str, float]:
+    """Average the recorded bytes of a skipped step, whose messages were sent.
+
+    A size that was computed from a NaN gradient is unknown, and counts as 0.
+    """
+    return {
+        name: float(np.nan_to_num(numbers[name], posinf=0).mean(dtype=np.float64))
+        for name in LINKS
+        if name in numbers
+    }
 
 
 def further_means(numbers: Mapping[str, np.ndarray], row: int) -> dict[str, float]:

@@ -17,7 +17,7 @@ from bagua_jax.experiments.runs._files.folders import (
 )
 from bagua_jax.experiments.runs._files.integrity import Journal, Mark
 from bagua_jax.experiments.runs._processes import machine
-from bagua_jax.experiments.runs._training import ancestry, executed
+from bagua_jax.experiments.runs._training import ancestry, executed, recorded
 from bagua_jax.experiments.runs._training.counting import host_text, wire_facts
 from bagua_jax.experiments.runs._training.links import link_facts, work_facts
 from bagua_jax.experiments.runs._training.needs import model_shapes
@@ -67,13 +67,18 @@ def summarize(
         sent["warmup_steps"] = max(0, sent["warmup_steps"] - before.steps)
     cohort, steps = _server.of_cohort(before.whole(run)), lines[-1]["step"]
     counts = _counts(before.steps, run.steps, lines)
-    stated = link_facts(cohort, task, params) | {"wire": sent}
+    of_method = recorded.links_in(lines)
+    stated = link_facts(cohort, task, params, of_method) | {"wire": sent}
     links = executed.with_timetable(stated, text, cohort, task, params, counts)
     sent = links.pop("wire")
     if population:
         count = functools.partial(costs.links, population.roles, task, links)
         links = grid.once(("links", repr(links)), count)
         sent = sent and costs.of_population(run, sent)
+        moved = costs.state_bytes(population.roles)
+        links = recorded.applied(links, of_method, run, population.roles.period, moved)
+    else:
+        links = recorded.applied(links, of_method, run)
     batches, wholes, rounds = work_facts(cohort, task, params, counts[:steps])
     epochs = None
     if run._is_by_rounds and (batches, wholes) != (1, 0):

@@ -1,0 +1,42 @@
+"""The costs of a summary that were not counted in the program.
+
+A summary has these keys only if it has such costs:
+
+- ``cost_origins``: "recorded" or "expected", by the name of a cost: ``uplink``,
+  ``downlink``, ``bytes`` (between devices), ``rounds`` or ``epochs``.
+- ``recorded_links``: by the name of a link, the bytes of each step as :func:`packed`
+  writes them. Only their proportions are used; ``LINK_bytes_per_worker`` is the mean.
+"""
+
+import base64
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+KEY = "cost_origins"
+STEPS = "recorded_links"
+
+RECORDED = "recorded"  # by the method, with ``client.record``
+EXPECTED = "expected"  # from the stated shares of branches
+
+
+def packed(sizes: np.ndarray) -> str:
+    """Write the bytes of many steps as a short text."""
+    return base64.b64encode(zlib.compress(sizes.astype("<f8").tobytes())).decode()
+
+
+def recorded_totals(summary: Mapping[str, Any], link: str) -> np.ndarray | None:
+    """Add up a link's bytes over 0, 1, 2, ... steps; ``None`` if it is not recorded.
+
+    >>> steps = {"uplink": packed(np.array([8, 0, 4]))}
+    >>> recorded_totals({STEPS: steps, "uplink_bytes_per_worker": 4}, "uplink").tolist()
+    [0.0, 8.0, 8.0, 12.0]
+    """
+    text = summary.get(STEPS, {}).get(link)
+    if text is None:
+        return None
+    sizes = np.frombuffer(zlib.decompress(base64.b64decode(text)), "<f8")
+    factor = summary[f"{link}_bytes_per_worker"] / (sizes.mean() or 1)
+    return factor * np.r_[0, sizes.cumsum()]

@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable
 
 from bagua_jax.experiments._reports.seeds import written
-from bagua_jax.experiments.runs import _undefined
+from bagua_jax.experiments.runs import _series, _undefined
 from bagua_jax.experiments.runs.finished import Finished
 
 _ROUNDING = 1.01  # of a share that was summed in a narrow type
@@ -19,8 +19,10 @@ def factor(metric: str, runs: Iterable[Finished] = ()) -> int | None:
     """
     if "accuracy" not in metric:
         return None
-    records = (record for run in runs for record in (run.summary, *run.metrics))
-    largest = max([0, *(record.get(metric) or 0 for record in records)])
+    largest = 0
+    for run in runs:
+        _, values = _series.curve(run.metrics, metric)
+        largest = max(largest, run.summary.get(metric) or 0, values.max(initial=0))
     return next((x for x in (100, 1) if x * largest <= 100 * _ROUNDING), None)
 
 

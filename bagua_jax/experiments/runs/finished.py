@@ -10,7 +10,13 @@ from bagua_jax._internal.system import extras, local_folders
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run, _keywords
 from bagua_jax.experiments.config.messages import RunError, unknown
-from bagua_jax.experiments.runs import _fields, _origins, _timetable, _undefined
+from bagua_jax.experiments.runs import (
+    _fields,
+    _origins,
+    _series,
+    _timetable,
+    _undefined,
+)
 from bagua_jax.experiments.runs._files import (
     corrections,
     format_1,
@@ -224,14 +230,10 @@ def read_as(run: Run, folder: Path) -> Finished | None:
         settings = settings | {"where": "async", "async": flags}
         if flags["exchange"] == "pairs":  # pairs use no algorithm
             settings["algorithm"] = {"name": "pairs"}
-    return Finished(
-        folder,
-        flat(settings),
-        summary,
-        _undefined.left_out(journals[METRICS]),
-        journals[TIMING],
-        run,
-    )
+    records = journals[METRICS]
+    if any(None in record.values() for record in _series.evaluations(records)):
+        records = _undefined.left_out(records)
+    return Finished(folder, flat(settings), summary, records, journals[TIMING], run)
 
 
 def _read_verified_results(run: Run, folder: Path) -> format_1.Contents:
@@ -288,11 +290,7 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
         raise ModuleNotFoundError(reason, name=error.name) from None
 
     runs = list(runs)
-    table = pandas.DataFrame(
-        {"run": run.folder.name, "label": run.label, **run.settings, **record}
-        for run in runs
-        for record in run.metrics
-    )
+    table = _with_settings(runs)
     fields = _fields.opened([run.settings for run in runs])
     for key in dict.fromkeys(key for row in fields for key in row):
         if len({repr(row[key]) for row in fields if key in row}) > 1:
@@ -301,6 +299,25 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
     for name in "bytes", "uplink_bytes", "downlink_bytes":
         table[name] = [total for run in runs for total in _traffic(run, name)]
     return table
+
+
+def _with_settings(runs: list[Finished]) -> "pandas.DataFrame":
+    """Return a row for each record, without making a dict of settings for each."""
+    import pandas
+
+    runs = [run for run in runs if run.metrics]
+    heads = [{"run": x.folder.name, "label": x.label, **x.settings} for x in runs]
+    lengths = [len(run.metrics) for run in runs]
+    settings = pandas.DataFrame(heads)
+    settings = settings.take(settings.index.repeat(lengths)).reset_index(drop=True)
+    records = pandas.DataFrame([record for run in runs for record in run.metrics])
+    order = (
+        name
+        for head, run in zip(heads, runs, strict=True)
+        for name in (*head, *_series.names(run.metrics))
+    )
+    columns = dict(settings.items()) | dict(records.items())
+    return pandas.DataFrame({name: columns[name] for name in order})
 
 
 def _traffic(run: Finished, name: str) -> list[float]:

@@ -37,6 +37,7 @@ from typing import IO, Any, NamedTuple
 
 from bagua_jax._internal.old_versions import formats
 from bagua_jax._internal.system import durable
+from bagua_jax.experiments.config import _caches
 from bagua_jax.experiments.config.messages import RunError
 
 __all__ = [
@@ -93,10 +94,11 @@ class Newer(RunError):
 
 def check_of(*parts: str | bytes) -> str:
     """Return the first 16 hex digits of the SHA-256 of the joined texts."""
-    total = hashlib.sha256()
-    for part in parts:
-        total.update(part.encode() if isinstance(part, str) else part)
-    return total.hexdigest()[:16]
+    return _check(b"".join(x.encode() if isinstance(x, str) else x for x in parts))
+
+
+def _check(text: bytes) -> str:
+    return hashlib.sha256(text).hexdigest()[:16]
 
 
 def replacing(path: Path) -> contextlib.AbstractContextManager[IO[bytes]]:
@@ -175,8 +177,15 @@ class Records(NamedTuple):
         return self._replace(records=self.records[:count], checks=self.checks[:count])
 
 
+_parsed: dict[Path, tuple[str, Records]] = _caches.new()  # with a digest of the file
+_as_json = json.JSONEncoder(allow_nan=False, check_circular=False).encode
+
+
 def read(path: Path, run: str) -> Records:
     """Read a journal, or its copy if that has more undamaged records.
+
+    A command parses the same bytes only once, so its callers share the records, and
+    must not edit them.
 
     Args:
         path: path of the file, which may be missing.
@@ -186,7 +195,7 @@ def read(path: Path, run: str) -> Records:
         Newer: if a later version wrote a line in a newer format.
     """
     text, again = map(_bytes_of, (path, _copy_path(path)))
-    own = _parse_journal(path, text, path.name, run)
+    own = _parse_once(path, text, run)
     if again == text and not own.fault:
         return own
     copy = _parse_journal(_copy_path(path), again, path.name, run)
@@ -230,15 +239,16 @@ def _encode_record(
     journal that is converted to a new format keeps its checksums, and the checkpoints
     that refer to them stay valid.
     """
-    text = json.dumps({**record, "run": run}, allow_nan=False)
-    check = check_of(before, text)
+    text = _as_json({**record, "run": run})
+    check = _check((before + text).encode())
     stated = "" if number is None else f', "format": {number}'
     return f'{text[:-1]}{stated}, "check": "{check}"}}\n', check
 
 
 def _as_written(path: Path) -> bytes:
     """Read a text file whose line ends git or an editor may have turned into CRLF."""
-    return path.read_bytes().replace(b"\r\n", b"\n")
+    text = path.read_bytes()
+    return text.replace(b"\r\n", b"\n") if b"\r" in text else text  # `in` is faster
 
 
 def _bytes_of(path: Path) -> bytes:
@@ -248,11 +258,49 @@ def _bytes_of(path: Path) -> bytes:
         return b""
 
 
+def _parse_once(path: Path, text: bytes, run: str) -> Records:
+    """Parse a file, unless this command has parsed it with the same contents."""
+    if not _caches.is_in_a_command():
+        return _parse_journal(path, text, path.name, run)
+    digest = run + _check(text)
+    if path not in _parsed or _parsed[path][0] != digest:
+        _parsed[path] = digest, _parse_journal(path, text, path.name, run)
+    _, journal = _parsed[path]
+    return journal.first(len(journal.records))  # in lists of their own
+
+
+def _parse_intact(path: Path, lines: list[bytes], name: str, run: str) -> Records:
+    """Check the first lines as bytes, and parse them in one call.
+
+    It stops at a damaged line, or at one with another format number than the first.
+    """
+    first, fault = _decode_line(lines[0] if lines else b"", run, name)
+    if fault:
+        return Records(path, [], [])
+    of_run = f', "run": {json.dumps(run)}'.encode()
+    stated = f', "format": {first["format"]}' if "format" in first else ""
+    added = of_run + f'{stated}, "check": "'.encode()
+    before = name.encode()
+    bodies = []
+    checks = []
+    for line in lines:
+        body, _, end = line.rpartition(added)
+        check = _check(b"%b%b%b}" % (before, body, of_run))
+        before = check.encode()
+        if end != before + b'"}':
+            break
+        bodies.append(body + b"}")
+        checks.append(check)
+    return Records(path, json.loads(b"[%b]" % b",".join(bodies)), checks)
+
+
 def _parse_journal(path: Path, text: bytes, name: str, run: str) -> Records:
     """Read the lines of a file up to the first damaged one."""
-    found = Records(path, [], [])
-    before = name
-    for number, line in enumerate(text.split(b"\n")[:-1], 1):
+    lines = text.split(b"\n")[:-1]
+    found = _parse_intact(path, lines, name, run)
+    intact = len(found.checks)
+    before = found.checks[-1] if intact else name
+    for number, line in enumerate(lines[intact:], intact + 1):
         record, fault = _decode_line(line, run, before)
         if reason := formats.newer(record):
             return found._replace(fault=f"{path}, line {number}, {reason}", newer=True)

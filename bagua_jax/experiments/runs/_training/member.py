@@ -278,6 +278,7 @@ class Member:
             # Rows are contiguous, so that a mean does not depend on the group's length.
             with np.errstate(invalid="ignore", over="ignore"):
                 means = np.ascontiguousarray(losses, np.float64).mean(1).tolist()
+            further = reports.further_means(numbers)
             are_skipped = numbers[reports.SKIPS][:, 0].tolist()
             for i, taken in enumerate(range(step + 1 - len(table), step + 1)):
                 if are_skipped[i]:
@@ -290,7 +291,7 @@ class Member:
                         sizes = numbers[name][i]
                         self._require_bytes(program.workers, taken, name, sizes)
                     records.append({"step": taken, "train/loss": means[i]})
-                    records[-1] |= reports.further_means(numbers, i)
+                    records[-1] |= further[i]
                 if self._first_loss is None:
                     self._first_loss = records[-1].get("train/loss")
             if model is not None:

@@ -59,10 +59,13 @@ def bytes_of_skipped(numbers: Mapping[str, np.ndarray]) -> dict[str, float]:
     }
 
 
-def further_means(numbers: Mapping[str, np.ndarray], row: int) -> dict[str, float]:
-    """Average one step's numbers besides the loss; NaN stands for "not recorded"."""
-    return {
-        name: float(np.mean(x[row], dtype=np.float64))
-        for name, x in numbers.items()
-        if "/" in name and name != LOSS and np.isfinite(x[row]).all()
-    }
+def further_means(numbers: Mapping[str, np.ndarray]) -> list[dict[str, float]]:
+    """Average each step's numbers besides the loss; NaN stands for "not recorded"."""
+    steps: list[dict[str, float]] = [{} for _ in range(len(numbers[LOSS]))]
+    for name, x in numbers.items():
+        if "/" in name and name != LOSS:
+            recorded = np.flatnonzero(np.isfinite(x).all(1))
+            means = np.ascontiguousarray(x[recorded], np.float64).mean(1)
+            for i, mean in zip(recorded.tolist(), means.tolist(), strict=True):
+                steps[i][name] = mean
+    return steps

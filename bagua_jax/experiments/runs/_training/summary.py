@@ -10,6 +10,7 @@ import jax
 from bagua_jax import processes
 from bagua_jax.experiments._data.feed import Feed
 from bagua_jax.experiments.config import Run, _building, _server
+from bagua_jax.experiments.runs import _series
 from bagua_jax.experiments.runs._federated import Population, costs
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
@@ -52,11 +53,12 @@ def summarize(
     lines, timing = (journals[name].reread() for name in (METRICS, TIMING))
     losses = [line["train/loss"] for line in lines[1:] if "train/loss" in line][-10:]
     seconds = sum(t["seconds"] for t in timing)
-    evaluated = [line for line in lines if any(k.startswith("eval/") for k in line)]
+    evaluated = _series.evaluations(lines)
     of_step = ("step", "train/loss", SKIP_METRIC)
     final = {k: v for k, v in evaluated[-1].items() if k not in of_step}
-    for line in lines:  # the last value of each
-        final |= {k: x for k, x in line.items() if k.startswith(OF_METHOD)}
+    for name in _series.names(lines):
+        if name.startswith(OF_METHOD):
+            final[name] = next(x[name] for x in reversed(lines) if name in x)
     params = model_shapes(run, task)
     text = program.text
     is_uncounted = run.where == "simulate" or population  # it began without waiting

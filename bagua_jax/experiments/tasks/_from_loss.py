@@ -1,5 +1,6 @@
 """A problem of ``theory.from_loss`` as a task, with the batches that theory assumes."""
 
+import dataclasses
 import sys
 from typing import TYPE_CHECKING, Any, TypeGuard
 
@@ -62,28 +63,58 @@ def task_of(problem: "LossProblem") -> Task:
         try:
             test["optimum"] = problem._minimum
         except ValueError as error:
-            warn(f"task: only the loss is recorded, and no gap, because {error}.")
+            warn(_without_optimum(problem, error))
         found = ProblemData(train, owners, test)
         found.owners = owners
         found.fields = fields_of(problem)
         return found
 
-    def evaluate(params, test):
-        of_workers = jax.vmap(problem._full.value_and_grad, (None, 0))
-        x = _vector(params)
-        losses, _ = of_workers(x, test["rows"])
-        if "optimum" not in test:
-            return {"loss": losses.mean()}
-        optimum = test["optimum"].astype(x.dtype)
-        least, _ = of_workers(optimum, test["rows"])
-        return {
-            "gap": jnp.mean(losses - least),
-            "distance_to_optimum": jnp.linalg.norm(x - optimum),
-            "loss": losses.mean(),
-        }
-
     title = f"a loss of {problem.d:,} parameters on {len(owners):,} rows"
-    return Task(title, init, loss, data, evaluate)
+    return Task(title, init, loss, data, _Evaluation(problem))
+
+
+def _without_optimum(problem: "LossProblem", reason: ValueError) -> str:
+    if problem._infimum is None:
+        return f"task: the runs record no distance and no gap, because {reason}."
+    return (
+        f"task: default tables show the loss and no gap, because {reason}. The gap to "
+        "the least loss is recorded, for compare(metric='gap'); the distance is not."
+    )
+
+
+@dataclasses.dataclass(frozen=True)
+class _Evaluation:
+    """The ``evaluate`` of a problem; see :func:`as_digested` for ``is_complete``."""
+
+    problem: "LossProblem"
+    is_complete: bool = True
+
+    def __call__(self, params: Any, test: dict[str, Any]) -> dict[str, jax.Array]:
+        of_workers = jax.vmap(self.problem._full.value_and_grad, (None, 0))
+        x = _vector(params)
+        losses, gradients = of_workers(x, test["rows"])
+        metrics = {}
+        if "optimum" in test:
+            optimum = test["optimum"].astype(x.dtype)
+            least, _ = of_workers(optimum, test["rows"])
+            metrics["gap"] = jnp.mean(losses - least)
+            metrics["distance_to_optimum"] = jnp.linalg.norm(x - optimum)
+        metrics["loss"] = losses.mean()
+        if not self.is_complete:
+            return metrics
+        if "gap" not in metrics and self.problem._infimum is not None:
+            metrics["gap"] = metrics["loss"] - self.problem._infimum
+        return metrics | {"gradient_norm_sq": jnp.sum(gradients.mean(0) ** 2)}
+
+
+def as_digested(task: Task) -> Task:
+    """Leave out the metrics of a problem that the digests of stored runs lack.
+
+    They follow from the loss and the data, so they could show no further change.
+    """
+    if not isinstance(task.evaluate, _Evaluation):
+        return task
+    return task._replace(evaluate=dataclasses.replace(task.evaluate, is_complete=False))
 
 
 def _vector(params: Any) -> jax.Array:

@@ -13,7 +13,7 @@ from jax.core import eval_context
 from bagua_jax._internal import arguments
 from bagua_jax.theory import _derived
 from bagua_jax.theory._derived.rows import Rows
-from bagua_jax.theory._losses import kinks, linear, optimum
+from bagua_jax.theory._losses import infimum, kinks, linear, optimum
 from bagua_jax.theory._losses.traced import TracedLoss, is_float
 from bagua_jax.theory._losses.vectors import Layout
 
@@ -85,6 +85,20 @@ class LossProblem:
                 return optimum.minimize(self._full, self._columns, start)
             except _derived.NoPredictionError as error:
                 return str(error)
+
+    @functools.cached_property
+    def _infimum(self) -> float | None:
+        """The least mean loss, if it is convex; this needs no unique optimum.
+
+        A large model must consist of vectors, as a linear one with one output does. For
+        a network the search would take long, and find nothing.
+        """
+        has_matrix = any(np.squeeze(x).ndim > 1 for x in jax.tree.leaves(self.params))
+        if has_matrix and self.d > optimum.MAX_PARAMETERS:
+            return None
+        start = self._layout.vectors(self.params, (), "from_loss")
+        with eval_context(), _derived.reading("from_loss"):
+            return infimum.search(self._full, self._columns, start)
 
     @functools.cached_property
     def _expansion(self) -> linear.Expansion:

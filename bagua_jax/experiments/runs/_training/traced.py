@@ -40,7 +40,7 @@ from bagua_jax.experiments.runs._training import (
     stepping,
 )
 from bagua_jax.experiments.runs._training.step import Inputs, functions
-from bagua_jax.experiments.tasks import Data, Task, _fingerprint
+from bagua_jax.experiments.tasks import Data, Task, _fingerprint, _from_loss
 from bagua_jax.experiments.tasks._fingerprint import Exact
 from bagua_jax.processes.facts import code_identity
 
@@ -56,6 +56,7 @@ _Place = tuple[str, str]  # as in scalars.with_inputs
 
 def of(run: Run, task: Task, data: Data, arrays: Exact | None = None) -> Trace:
     """Digest a run, in the present precision; errors are those of its training."""
+    task = _from_loss.as_digested(task)
     with warnings.catch_warnings(action="ignore"), jax.disable_jit(False):
         run = _building.endless(run) if run.resume_from else run
         source = stepping.source_of(run, task, data)

@@ -256,9 +256,9 @@ class Client:
 
 
 def _add_bytes(total: ArrayLike, size: jax.Array) -> jax.Array:
-    """Add to a total that is NaN at first. No later sum can hide an invalid size."""
-    is_valid = (size >= 0) & (size < jnp.inf)
-    return jnp.where(jnp.isnan(total), 0, total) + jnp.where(is_valid, size, jnp.inf)
+    """Add to a total that is NaN at first. A negative or NaN size adds infinity."""
+    before = jnp.where(jnp.asarray(total) >= 0, total, 0)
+    return before + jnp.where(size >= 0, size, jnp.inf)
 
 
 def _in_dtype_of(new: Any, old: Any) -> Any:

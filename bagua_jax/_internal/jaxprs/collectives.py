@@ -6,7 +6,8 @@ from typing import Any
 from jax.extend.core import Literal
 
 from bagua_jax._internal.jaxprs import kinds
-from bagua_jax._internal.jaxprs.forms import axes_of, called
+from bagua_jax._internal.jaxprs.forms import Cond, While, axes_of, called, nested
+from bagua_jax._internal.replication import varying_axes
 
 
 def exchanges(jaxpr: Any, axes: Sequence[str]) -> bool:
@@ -15,6 +16,24 @@ def exchanges(jaxpr: Any, axes: Sequence[str]) -> bool:
         is_collective(eqn, axes) or any(exchanges(inner, axes) for inner in called(eqn))
         for eqn in jaxpr.eqns
     )
+
+
+def exchanges_on_own_condition(jaxpr: Any, axes: Sequence[str]) -> bool:
+    """Return whether a collective is in a branch whose condition is typed varying."""
+    for eqn in jaxpr.eqns:
+        bodies = [inner for inner in called(eqn) if exchanges(inner, axes)]
+        match form := nested(eqn):
+            case Cond():
+                conditions = eqn.invars[:1]
+            case While():
+                conditions = form.test.jaxpr.outvars
+            case _:
+                conditions = []
+        if bodies and any(varying_axes(x.aval) & {*axes} for x in conditions):
+            return True
+        if any(exchanges_on_own_condition(inner, axes) for inner in bodies):
+            return True
+    return False
 
 
 def pointless_collective(

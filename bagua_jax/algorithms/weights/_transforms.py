@@ -226,15 +226,16 @@ def _with_warmup(
             x, new = step(updates, carry[1], params, plan)
             return x, new, {name: numbers[name] for name in carry[2]}
 
+        @briefing.in_a_branch()
         def warm_up(carry):
             x, old, recorded = carry
             mean = primitives.exact_mean(x, plan, axis_name=axis_name)
             new = state_fields.changed(old, roles.model_copy, partial(_copies, mean))
-            size = float(sum(leaf.nbytes for leaf in jax.tree.leaves(x)))
-            recorded = {  # the step does not run, so it cannot record this mean
-                name: jnp.nan_to_num(value) + size if name in LINK_RECORDS else value
-                for name, value in recorded.items()
-            }
+            if client:  # the step does not run, so it cannot record this mean
+                links = [name for name in LINK_RECORDS if name in recorded]
+                size = sum(leaf.nbytes for leaf in jax.tree.leaves(x))
+                client.record(**dict.fromkeys(links, float(size)))
+                recorded = recorded | {name: numbers[name] for name in links}
             return primitives.worker_local(mean, axis_name), new, recorded
 
         if client and roles.counter not in state_fields.read(state):

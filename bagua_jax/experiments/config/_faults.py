@@ -14,6 +14,7 @@ import optax
 
 from bagua_jax._internal import replication, structures
 from bagua_jax._internal.extra_args import accepting, extra_args
+from bagua_jax._internal.jaxprs.collectives import exchanges_on_own_condition
 from bagua_jax._internal.system.own_code import last_own_frame
 from bagua_jax.experiments.config import names
 from bagua_jax.experiments.config._experiment import Run
@@ -57,7 +58,19 @@ def _in_one_step(
     if entry(run.algorithm.name).own_params:
         params = own(params)
     state = tx.init(params)
-    updates, new = tx.update(own(params), state, params, **extra_args(own))
+
+    def step():
+        return tx.update(own(params), state, params, **extra_args(own))
+
+    if exchanges_on_own_condition(jax.make_jaxpr(step)().jaxpr, [_AXIS]):
+        return (
+            "a branch communicates, and its condition differs between workers. All "
+            "workers must take part in a collective. Send jnp.where(send, message, 0) "
+            "without a branch, and state the cost with "
+            "client.record(uplink_bytes=send * message.nbytes); see "
+            "docs/own_algorithm.md."
+        )
+    updates, new = step()
     if change := structures.change(state, new):
         return f"{change}. The step must keep the structure and the shapes of init."
     if change := structures.change(params, updates, "updates"):

@@ -47,6 +47,21 @@ def parse(source: str) -> ast.expr:
     return tree
 
 
+def constant(value: Any) -> Any:
+    """Compute a text that has only numbers and operators; keep any other value.
+
+    >>> [constant(x) for x in ("1/64", "2^-3", "1/L", "1/0", "2024-1", 3)]
+    [0.015625, 0.125, '1/L', '1/0', '2024-1', 3]
+    """
+    if not (isinstance(value, str) and {*value} & {*"*/^"}):
+        return value
+    source = value.strip().replace("^", "**")
+    try:
+        return term(parse(source), source, lambda node: None)(float)
+    except (NotArithmeticError, ArithmeticError, ValueError):
+        return value
+
+
 def term(node: ast.expr, source: str, name_of: Callable[[ast.expr], Any]) -> Term:
     """Make the function that computes a part of an expression.
 

@@ -5,10 +5,10 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, get_args
 
 from bagua_jax._internal.system.own_code import last_own_frame
-from bagua_jax.experiments.config import _code, _paths, check_value
+from bagua_jax.experiments.config import _arithmetic, _code, _paths, check_value
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     describe_exception,
@@ -134,6 +134,10 @@ def read_call(
 
 def _checked(parameter: inspect.Parameter, value: Any, where: str) -> Any:
     value = tuple(value) if isinstance(value, list) else value
+    hint = parameter.annotation
+    types = (type(parameter.default),) if hint is parameter.empty else get_args(hint)
+    if str not in types and any(x in (int, float) for x in (hint, *types)):
+        value = _arithmetic.constant(value)
     return check_value(_paths.expand(value), parameter.annotation, where)
 
 

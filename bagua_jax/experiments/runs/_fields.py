@@ -5,7 +5,13 @@ import inspect
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from bagua_jax.experiments.config import Conditions, _formulas, _overrides, names
+from bagua_jax.experiments.config import (
+    Conditions,
+    _arithmetic,
+    _formulas,
+    _overrides,
+    names,
+)
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.config.strict_yaml import read_call_text
 
@@ -77,6 +83,7 @@ def _parts(key: str, value: Any) -> dict[str, Any]:
         positions.get(at, f"argument_{at + 1}") if isinstance(at, int) else at: given
         for at, given in call.items()
     }
+    parts = {name: _arithmetic.constant(given) for name, given in parts.items()}
     for name, default in defaults.items():
         if isinstance(default, int | float | str):
             parts.setdefault(name, default)

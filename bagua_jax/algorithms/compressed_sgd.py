@@ -79,9 +79,16 @@ def compressed_sgd(
     return _transform(caller, exchange, compressor, axis_name, bucket_bytes, seed)
 
 
-def _check_schedule(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> None:
-    is_plain_sgd = optimizer["name"] == "sgd" and not optimizer["momentum"]
-    if is_plain_sgd and isinstance(optimizer["learning_rate"], str | dict):
+def _check_optimizer(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> None:
+    has_schedule = isinstance(optimizer["learning_rate"], str | dict)
+    if optimizer["momentum"]:
+        warn(
+            "the optimizer's momentum follows the error feedback, which can ruin "
+            "training; the code of Karimireddy et al. applies it before. For their "
+            "order, give the compressor to fedavg with local_steps: 1. To keep this "
+            "one, give it to compressed_mean with plan: all_gather."
+        )
+    elif optimizer["name"] == "sgd" and has_schedule:
         warn(
             "its errors do not include the learning rate, so with a schedule it "
             "differs from the papers' EF-SGD. For that form, give the compressor to "
@@ -90,7 +97,7 @@ def _check_schedule(options: Mapping[str, Any], optimizer: Mapping[str, Any]) ->
         )
 
 
-@algorithm("gradient", sampling=Sampling(), takes_updates=True, check=_check_schedule)
+@algorithm("gradient", sampling=Sampling(), takes_updates=True, check=_check_optimizer)
 def ef_sgd(
     compressor: Compressor,
     *,
@@ -125,8 +132,10 @@ def ef_sgd(
 
     Differences from the papers:
         The papers compress the step of SGD, so their error includes the learning rate.
-        That is the same method only at a constant rate. For their form with a schedule,
-        write ``optax.chain(optax.sgd(schedule), ef_sgd(...))``; in a config, give a
+        That is the same method only at a constant rate. The code of Karimireddy et al.
+        also applies momentum before the error feedback. Momentum after it can ruin
+        training with ``sign``, so a config warns. For their form, write
+        ``optax.chain(optax.sgd(schedule, momentum), ef_sgd(...))``; in a config, give a
         biased compressor to ``fedavg`` with ``local_steps: 1``. C acts on each bucket;
         the code of Karimireddy et al. compresses each leaf, as ``bucket_bytes=1`` does.
 

@@ -41,6 +41,7 @@ import optax
 from bagua_jax import buckets, primitives
 from bagua_jax._internal import checks, link_notes, precision
 from bagua_jax._internal.warning import warn
+from bagua_jax._internal.workarounds.contexts import TraceContext
 from bagua_jax._internal.worker_weights import is_one
 from bagua_jax._storage import Storage
 from bagua_jax.aggregators import Aggregator, Rows
@@ -171,8 +172,16 @@ def averaging(
         unsafe=unsafe,
         published=published,
     )
-    if is_open and plan == "scatter_reduce" and compressor.add is not None:
-        _warn_of_two_selections(caller, compressor, error_feedback)
+    if is_open and plan == "scatter_reduce":
+        if compressor.add is not None:
+            _warn_of_two_selections(caller, compressor, error_feedback)
+        elif label := _for_a_server.value:
+            warn(
+                f"algorithms.{label}: no plan was given, so {caller} compresses twice: "
+                "the uploads, and again the server's mean. To compress only the "
+                "uploads, as fedavg does, write `plan: all_gather`. To keep this "
+                "method, write `plan: scatter_reduce`."
+            )
     if aggregator is not None:
         _require_gathered(caller, aggregator, plan, compressor)
     exchange = _Exchange(
@@ -503,6 +512,10 @@ def average_batched(
         shared = mean_together(list(yielded.values()), axis_name)
         means = dict(zip(yielded, shared, strict=True))
     return results
+
+
+# The label of a run with a server, while a config checks it. Only a warning reads it.
+_for_a_server = TraceContext[str]()
 
 
 def _warn_of_two_selections(

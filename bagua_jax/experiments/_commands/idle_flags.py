@@ -7,6 +7,8 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
+from bagua_jax.experiments.config import _own_fields
+
 _Rules = Iterator[tuple[str, str]]
 """Flags without their dashes, separated by spaces, and why they have no effect."""
 
@@ -28,6 +30,7 @@ def describe(argv: Sequence[str], command: Any) -> list[str]:
     left = given(argv)
     rules = _RULES.get(argv[0].replace("_", "-"))
     found = [*(rules(command) if rules else ()), *_own_optimizers(command, left)]
+    found += _fields_of_entries(command, left)
     return [
         f"{left.pop(flag)} has no effect {why}."
         for flags, why in found
@@ -59,12 +62,30 @@ def _own_optimizers(command: Any, flags: Iterable[str]) -> _Rules:
                 yield flag, f"on the own optimizer or rate of {', '.join(own)}"
 
 
+def _fields_of_entries(command: Any, flags: Iterable[str]) -> _Rules:
+    config = getattr(command, "experiment", None)
+    for flag in flags:
+        name = flag.replace("-", "_")
+        if config and name in _own_fields.ALLOWED:
+            value = getattr(config, name)
+            own = [
+                algorithm.label
+                for algorithm in config.algorithms
+                if algorithm.arguments.get(name, value) != value
+            ]
+            if own:
+                yield flag, f"on the own {name} of {', '.join(own)}"
+
+
 def _has_own(algorithm: Any, flag: str) -> bool:
     """Return whether an algorithm's arguments replace a flag of the optimizer."""
     if "learning_rate" not in algorithm.arguments:
         return False
-    from bagua_jax.experiments.config import catalog  # imports jax
+    from bagua_jax.experiments.config import _unreached, catalog  # imports jax
 
+    name = flag.removeprefix("optimizer.").replace("-", "_")
+    if name in _unreached.FIELDS and name not in algorithm.arguments:
+        return False  # the run warns, as it does for the config's value
     # A user's module is imported only after the devices are made.
     is_chained = ":" not in algorithm.name and catalog.uses_optimizer(algorithm)
     return flag == "optimizer.learning-rate" or not is_chained

@@ -16,7 +16,8 @@ def require_possible(runs: Sequence[Run], options: Sequence[str]) -> None:
     Raises:
         ConfigError: if a name is wrong, or the tasks cannot divide a run's workers.
     """
-    _require_names(runs[0])
+    for run in {run.task: run for run in runs}.values():
+        _require_names(run)
     parts = (option.partition("=") for option in options)
     asked = {name: value for name, _, value in parts}
     if runs[0].where == "processes":

@@ -1,10 +1,12 @@
-"""Flags such as ``--task.path``, which set one argument of a config's task."""
+"""Set one argument of a config's task, by a flag such as ``--task.path`` or a grid."""
 
+import dataclasses
+import inspect
 import json
 import re
 from collections.abc import Mapping, Sequence
 
-from bagua_jax.experiments.config import names
+from bagua_jax.experiments.config import ExperimentConfig, _overrides, names
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.config.strict_yaml import read_call_text, split_at_commas
 
@@ -55,6 +57,33 @@ def applied(task: str, arguments: Mapping[str, str]) -> str:
         else:
             parts[key] = f"{key}={text}"
     return f"{name}({', '.join(parts.values())})"
+
+
+def as_typed(value: object) -> str:
+    """Write the value of a keyword or a grid as that of a flag."""
+    return value if isinstance(value, str) else json.dumps(value)
+
+
+def expand(config: ExperimentConfig, point: Mapping[str, object]) -> ExperimentConfig:
+    """Set a point of a grid; an argument of the task gives the run of its flag."""
+    of_task = [path for path in point if path.startswith("task.")]
+    others = {path: value for path, value in point.items() if path not in of_task}
+    config = _overrides.expand(config, others)
+    for path in of_task:
+        name = path.removeprefix("task.")
+        value = point[path]
+        if isinstance(value, _overrides.Drawn):
+            value = _overrides._typed(value, _parameter(config.task, name), path)
+        task = applied(config.task, {name: as_typed(value)})
+        config = dataclasses.replace(config, task=task)
+    return config
+
+
+def _parameter(task: str, name: str) -> inspect.Parameter | None:
+    from bagua_jax.experiments import tasks  # imports jax
+
+    _, function, _ = tasks._find(task)
+    return names.signature(function).get(name) if callable(function) else None
 
 
 def _parameters(name: str) -> list[str]:

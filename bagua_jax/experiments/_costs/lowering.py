@@ -10,7 +10,7 @@ import numpy as np
 from bagua_jax import Workers, planning
 from bagua_jax.experiments._data import inputs
 from bagua_jax.experiments._data.feed import feed
-from bagua_jax.experiments.config import ExperimentConfig, Run, catalog
+from bagua_jax.experiments.config import ExperimentConfig, Run, _own_fields, catalog
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     RunError,
@@ -103,6 +103,7 @@ def lower_each(
         RunError: if the task fails, or the cluster's compiler is not installed.
     """
     workers = place.mesh()
+    config = _own_fields.shared(config, "this command")
     runs = catalog.resolve(dataclasses.replace(config, workers=place.peers, per_node=1))
     there = dataclasses.replace(config, workers=place.workers, per_node=1, placement="")
     made = inputs.of(there)

@@ -221,7 +221,8 @@ def _merged(old: Any, kind: str, keys: list[str], value: Any, path: str) -> Any:
         if rest == ["name"] and _by_name(below, inner).get("name") != value:
             inner = None  # the arguments of a default are not the user's
     if isinstance(value, Drawn) and not rest:
-        value = _typed(value, _parameters(kind, section).get(key), path)
+        fields = _parameters("config", {}) if kind == "algorithm" else {}
+        value = _typed(value, (fields | _parameters(kind, section)).get(key), path)
     is_nested_call = kind == "compressor" and rest
     inner = _merged(inner, kind if is_nested_call else below, rest, value, path)
     section = section | {place: inner}

@@ -3,6 +3,7 @@
 import dataclasses
 import warnings
 
+from bagua_jax import averaging
 from bagua_jax._internal.warning import warn
 from bagua_jax.algorithms import REGISTRY as ALGORITHMS  # noqa: F401
 from bagua_jax.experiments.config import (
@@ -11,6 +12,7 @@ from bagua_jax.experiments.config import (
     ExperimentConfig,
     OptimizerConfig,
     Run,
+    _own_fields,
     _rounds,
 )
 from bagua_jax.experiments.config._building import (
@@ -41,6 +43,7 @@ from bagua_jax.experiments.config._resolving import (
     resolve_algorithm,
 )
 from bagua_jax.experiments.config._server import (
+    has_server,
     require_fit_for_a_server,
 )
 
@@ -92,6 +95,9 @@ def written_out(algorithm: AlgorithmConfig, config: ExperimentConfig) -> Run:
 
     It raises the same errors as :func:`resolve`, but does not build the transform.
     """
+    if _own_fields.of(algorithm):
+        config = _own_fields.alone(algorithm, config)
+        (algorithm,) = config.algorithms
     algorithm = resolve_algorithm(algorithm, config)
     if config.epochs:
         from bagua_jax.experiments._data.lengths import steps_of  # it needs the task
@@ -131,7 +137,8 @@ def try_out(run: Run) -> None:
         run = dataclasses.replace(run, steps=max(run.steps, 2**30))
     if run._needs_server:
         require_fit_for_a_server(run)
-    transform(run, axis_name="workers")
+    with averaging._for_a_server(run.label if has_server(run) else ""):
+        transform(run, axis_name="workers")
     trace_step(run)
     _warn_if_too_short(run)
     _check_optimizer(run)

@@ -14,7 +14,12 @@ import numpy as np
 from bagua_jax import Workers, processes
 from bagua_jax._internal.system import accelerators, local_folders
 from bagua_jax.elastic import _compile_cache
-from bagua_jax.experiments.config import Conditions, ExperimentConfig, _keywords
+from bagua_jax.experiments.config import (
+    Conditions,
+    ExperimentConfig,
+    _keywords,
+    _own_fields,
+)
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._processes import machine, slurm, supervise
 from bagua_jax.experiments.runs._training import recovery
@@ -300,6 +305,8 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
     devices to count its traffic: one for each worker that takes part in a step. So
     do workers that share GPUs.
     """
+    if config.where == "devices":
+        config = _own_fields.widest(config)
     is_few = config.taking <= MAX_HOST_DEVICES
     if config.where != "simulate" and config._is_by_rounds:
         os.environ.setdefault("NPROC", str(2 * _cores()))

@@ -306,10 +306,7 @@ def executions(eqn: Any, totals: list[Any], taken: Taken) -> list[float]:
                 return [0.0] * (len(totals) - 1) + [1.0]
             raise UnknownError(
                 "branches differ in their cost, and it is unknown how often each is "
-                "taken. Use bagua_jax.branches.switch(..., shares=...). If the data "
-                "choose the branch, state what was sent with "
-                "client.record(uplink_bytes=..., downlink_bytes=...); see "
-                "docs/own_algorithm.md."
+                "taken. Use bagua_jax.branches.switch(..., shares=...)."
             )
     return [1]
 

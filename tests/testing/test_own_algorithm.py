@@ -14,7 +14,7 @@ from sklearn.datasets import dump_svmlight_file
 
 from bagua_jax import testing
 from bagua_jax.algorithms import REGISTRY
-from bagua_jax.experiments import cli, load, tasks
+from bagua_jax.experiments import cli, frame, load, tasks
 from bagua_jax.experiments.runs._files import checkpoint
 from bagua_jax.experiments.tasks.data import shard
 
@@ -54,7 +54,7 @@ def folder(tmp_path, monkeypatch, devices):
 
 
 def forget_the_modules():
-    for name in ("ef21_bc", "sarah", "one_bit", "rare_mean", "motef", "own_parts"):
+    for name in (*(file.removesuffix(".py") for file in FILES), "own_parts"):
         sys.modules.pop(name, None)
         REGISTRY.pop(f"{name}:{name}", None)
 
@@ -121,6 +121,28 @@ def test_ef21_bc_has_the_curve_and_the_bits_of_numpy(folder, devices, where, n):
         assert 8 * run.summary[f"{link}_bytes_per_worker"] == bits
     assert run.summary["formulas"] == {"1/L": pytest.approx(rate)}
     assert run.summary["rounds"] == 30
+
+
+@pytest.mark.release_except("simulate-8")
+@pytest.mark.parametrize(("where", "n"), [("simulate", 8), ("devices", 3)])
+def test_lag_has_the_curve_and_the_uplink_of_numpy(folder, where, n):
+    flags, rate, gradients, gap = least_squares(folder, n)
+    assert bagua_jax(f"run mine.yaml --algorithms lag:lag --where {where} {flags}") == 0
+    x = np.zeros(64)
+    old = np.zeros((n, 64))
+    norms, gaps, uploads = [], [gap(x)], [0]
+    for _ in range(30):
+        send = ((gradients(x) - old) ** 2).sum(1) > 0.1 * sum(norms[-10:])
+        old[send] = gradients(x)[send]
+        norms.append(old.mean(0) @ old.mean(0))
+        x -= rate * old.mean(0)
+        gaps.append(gap(x))
+        uploads.append(send.sum())
+    assert n < sum(uploads) < 25 * n
+    table = frame(load(folder / "runs" / "mine"))
+    np.testing.assert_allclose(table["eval/gap"], gaps, rtol=1e-10)
+    np.testing.assert_allclose(table.uplink_bytes, np.cumsum(uploads) * x.nbytes / n)
+    np.testing.assert_allclose(table.downlink_bytes, table.step * x.nbytes)
 
 
 def test_sarah_has_the_curve_and_the_epochs_of_numpy(folder):

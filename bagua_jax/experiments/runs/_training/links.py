@@ -91,7 +91,12 @@ def link_facts(
     ]
     if unknown:
         what = f"{' and the '.join(unknown)} {'are' if unknown[1:] else 'is'}"
-        warning.warn(f"{run.label}: the {what} unknown: {facts[_REASON]}")
+        keywords = ", ".join(f"{link}_bytes=..." for link in unknown)
+        warning.warn(
+            f"{run.label}: the {what} unknown: {facts[_REASON]} If the data decide "
+            f"what is sent, state it with client.record({keywords}); see "
+            "docs/own_algorithm.md."
+        )
     else:
         facts.pop(_REASON, None)
     return facts

@@ -105,7 +105,8 @@ def test_each_value_on_the_axis_has_its_own_best_rate(ratios, compare, name):
 def test_a_target_must_be_reached_by_every_seed(ratios, compare):
     seen = compare(ratios, panel="ratio", until=3, legend={"a": "Top-k"})
     assert (
-        seen.table[2] == "| Top-k | diverged | not reached | 2.50 ± 0.50 (0.4x) | - |"
+        seen.table[2]
+        == "| Top-k | diverged | reached by 1 of 2 | 2.50 ± 0.50 (0.4x ± 0.08) | - |"
     )
     assert seen.legend == ["Top-k", "exact", "diverged", "not reached"]
 
@@ -123,7 +124,8 @@ def test_other_fields_get_lines_unless_they_are_tuned_or_follow(made, compare):
         }
         assert "change along with workers: steps" in seen.out
     seen = compare(runs, panel="workers", best=True)
-    assert seen.lines == {"a": [[2, 3], [4, 5]]} and "best local steps" in seen.out
+    assert seen.lines == {"a, local steps 1": [[2, 3], [4, 5]]}
+    assert "best local steps" in seen.out
     assert len(compare(runs, panel="local_steps", best=True).lines) == 2
 
 

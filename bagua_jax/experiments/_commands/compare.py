@@ -10,6 +10,7 @@ from bagua_jax.experiments._commands.compare_flags import CompareCommand
 from bagua_jax.experiments.config.messages import ConfigError
 
 if TYPE_CHECKING:
+    from bagua_jax.experiments._commands.comparing import Comparison
     from bagua_jax.experiments.runs.finished import Finished
 
 
@@ -25,22 +26,25 @@ def main(command: CompareCommand) -> int:
 
 def execute(
     command: CompareCommand, found: "Sequence[Finished]", folder: Path
-) -> "list[Finished]":
-    """Make a table and a figure for each task; return the runs of the tables.
+) -> "tuple[list[Finished], list[Comparison]]":
+    """Make a table and a figure for each task; return the tables' runs, and both.
 
     The figure goes into the folder, unless the command names its file.
     """
-    from bagua_jax.experiments._commands import comparing
+    from bagua_jax.experiments._commands import compare_question, comparing
     from bagua_jax.experiments._reports import selection
 
     copies = [(x, run) for run in found for x in _on_networks(run, command._networks)]
     origins = {id(copy.settings): id(run) for copy, run in copies}
     selected = selection.select([copy for copy, _ in copies], command.by)
     command = dataclasses.replace(command, by=selected.by)
-    tasks = comparing.by_task(command, selected.runs)
-    comparisons = [
-        comparing.Comparison(command, *task, selected.firsts) for task in tasks.items()
-    ]
+    tasks = compare_question.by_task(command, selected.runs)
+    comparisons = []
+    for task, runs in tasks.items():
+        table = compare_question.ask(command, runs, selected.firsts)
+        comparisons.append(
+            comparing.Comparison(table, task, command.layout, command.width)
+        )
     if command.layout.legend:
         names = (name for comparison in comparisons for name in comparison.names)
         command.layout.require_names([*(run.label for run in found), *names])
@@ -53,10 +57,11 @@ def execute(
             for own in map(Path.expanduser, (path, *command.table))
         )
         comparison.tabulate(tables)
-        comparison.figure.show(figure)
+        comparison.figure.write(figure)
+        command._show(figure, comparison.figure.draw)
     # These are copies with further or scaled numbers, which share the settings.
     kept = {origins[id(run.settings)] for each in comparisons for run in each.runs}
-    return [run for run in found if id(run) in kept]
+    return [run for run in found if id(run) in kept], comparisons
 
 
 def _on_networks(run: "Finished", networks: Sequence[str]) -> "list[Finished]":

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from bagua_jax.experiments._commands.compare_flags import CompareCommand
 from bagua_jax.experiments._reports import costs, effects, rounds, traffic
+from bagua_jax.experiments._reports.question import Axes
 from bagua_jax.experiments.config.messages import ConfigError, quote
 
 TRAINING = "training"
@@ -46,34 +47,21 @@ class Panel:
         return self.axis in ("", *costs.AXES) and not self.second
 
 
-@dataclasses.dataclass(frozen=True)
-class Axes:
-    """The costs by which the runs of one task are compared."""
-
-    drawn: Sequence[str]  # the horizontal axes of the figure
-    known: Sequence[str]  # those that the runs have
-    usual: Sequence[str]  # bytes; or uplink and downlink, if there is a server
-    links: Sequence[str]  # further columns of the table
-    notes: Sequence[str]  # why some runs lack one of these columns
-    stated: Sequence[str]  # those of --against, if it is given
-
-    def first_cost(self, per: str) -> str:
-        """Return the cost that gives gains; ``per`` is the axis that divides costs."""
-        if per and per not in self.known:
-            raise ConfigError(
-                f"--until: these runs count no {per}. Use `step` or `end`."
-            )
-        if per and self.stated:
-            for axis in self.stated:
-                if axis in self.known and axis != per:
-                    return axis
-            raise ConfigError(
-                f"--against: must name another cost than {per}, by which --until "
-                f"divides. For the {per} of whole runs, use --until end."
-            )
-        axes = [axis for axis in (*self.drawn, *self.known) if axis in self.known]
-        lengths = ("steps", "epochs", per) if per else ()  # equal for all methods
-        return next((axis for axis in axes if axis not in lengths), axes[0])
+def first_cost(axes: Axes, per: str) -> str:
+    """Return the cost that gives gains; ``per`` is the axis that divides costs."""
+    if per and per not in axes.known:
+        raise ConfigError(f"--until: these runs count no {per}. Use `step` or `end`.")
+    if per and axes.stated:
+        for axis in axes.stated:
+            if axis in axes.known and axis != per:
+                return axis
+        raise ConfigError(
+            f"--against: must name another cost than {per}, by which --until "
+            f"divides. For the {per} of whole runs, use --until end."
+        )
+    usable = [axis for axis in (*axes.drawn, *axes.known) if axis in axes.known]
+    lengths = ("steps", "epochs", per) if per else ()  # equal for all methods
+    return next((axis for axis in usable if axis not in lengths), usable[0])
 
 
 def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:

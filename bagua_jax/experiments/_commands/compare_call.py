@@ -17,6 +17,7 @@ from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._commands import base, idle_flags, process
 from bagua_jax.experiments._commands import compare as compare_command
 from bagua_jax.experiments._commands.compare import CompareCommand
+from bagua_jax.experiments._commands.compared import Compared
 from bagua_jax.experiments._reports.costs import SPANS
 from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments.config import _keywords, check_value
@@ -35,7 +36,7 @@ _TYPES = {
 
 
 @functools.partial(_keywords.in_python, further=_TYPES)
-def compare(runs: _Source | Iterable[_Source], **options: Any) -> list[Finished]:
+def compare(runs: _Source | Iterable[_Source], **options: Any) -> Compared:
     """Compare these runs in a table and a figure, as ``bagua-jax compare`` does.
 
     It prints the table and writes the figure, which a notebook also shows. Other runs
@@ -55,7 +56,17 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> list[Finished]
 
     Returns:
         The compared runs, in the given order. With ``best``, ``by`` or a field as
-        ``panel``, these are all seeds of the chosen settings.
+        ``panel``, these are all seeds of the chosen settings. The list has two
+        attributes. ``figure`` is matplotlib's figure; of several tasks, the first.
+
+        ``table`` is a DataFrame with a row for each drawn point: its ``task``,
+        ``setting``, ``label``, ``line``, ``x``, ``mean`` and ``error``, the ``fault``
+        if it has no mean, its ``seeds``, and the fields that vary. With a cost as
+        ``panel``, the rows are the points of the mean curves. Without ``panel`` they
+        are the settings of the printed table. Each row also has its setting's ``final``
+        metric and ``final_error``. With ``until`` it has the ``cost``, ``cost_error``,
+        ``gain``, ``gain_error`` and ``baseline``; with a target, ``reached`` counts the
+        seeds that got there.
 
     Raises:
         ConfigError: if there is no run, or an option is unknown or not valid.
@@ -64,6 +75,7 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> list[Finished]
 
         best = experiments.compare(runs, best=True, until=1e-3, table="bits.tex")
         params = best[0].model()
+        print(best.table[["label", "cost", "gain"]])
     """
     is_one = isinstance(runs, Finished | str | os.PathLike)
     sources = [runs] if is_one or not isinstance(runs, Iterable) else [*runs]
@@ -88,7 +100,7 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> list[Finished]
             for line in sameness.cautions(found):
                 warn(line)
             found += base.read_runs(paths) if paths else []
-            return compare_command.execute(command, _distinct(found), folder)
+            return Compared(*compare_command.execute(command, _distinct(found), folder))
         except ConfigError as error:
             error.args = (f"experiments.compare: {error}",)
             raise
@@ -97,7 +109,7 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> list[Finished]
 class _Call(CompareCommand):
     """The command, called from Python."""
 
-    def _show(self, path: Path, draw: Callable[[Path], None]) -> None:
+    def _show(self, path: Path, draw: Callable[[Path], object]) -> None:
         ipython = sys.modules.get("IPython")
         if ipython is None or not hasattr(ipython.get_ipython(), "kernel"):
             return
@@ -150,7 +162,7 @@ def _read(name: str, value: Any) -> Any:
         case "compute":
             return value if isinstance(value, str) else check_value(value, float, name)
         case "until":
-            is_word = isinstance(value, str) and value in SPANS
+            is_word = isinstance(value, str) and (value in SPANS or "%" in value)
             return value if is_word else check_value(value, float, name)
         case "parameters":
             return str(value)

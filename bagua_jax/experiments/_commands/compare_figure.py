@@ -1,12 +1,14 @@
-"""Draw the figure that the flags of ``compare`` ask for."""
+"""Draw the figure that answers the question of ``compare``."""
 
-from collections.abc import Sequence
+import functools
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._commands import base
-from bagua_jax.experiments._commands.compare_axes import TRAINING, Panel
-from bagua_jax.experiments._commands.compare_flags import CompareCommand
 from bagua_jax.experiments._reports import (
     aligned,
     bars,
@@ -16,8 +18,8 @@ from bagua_jax.experiments._reports import (
     figures,
 )
 from bagua_jax.experiments._reports.facets import Facet, Facets
-from bagua_jax.experiments._reports.grid import ALGORITHM
 from bagua_jax.experiments._reports.heat_maps import HeatMaps
+from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs.finished import Finished
@@ -27,42 +29,46 @@ class Figure:
     """The figure of one task.
 
     Args:
-        command: the flags.
-        table: all settings.
-        kept: those of the tables.
-        effect: what ``--panel`` shows, unless that is learning curves.
-        split_by: the second field of ``--panel``, if it has one.
-        against: the horizontal axes without ``--panel``.
-        title: also without it.
+        table: all settings, and the question.
+        chosen: the best settings; empty if the tables have all.
+        effect: the results by a field, if the question has one.
+        layout: scales, limits and labels.
+        width: of a panel in inches.
+        title: of an overview.
+
+    Attributes:
+        drawn: matplotlib's figure, after :meth:`write`.
 
     Raises:
-        ConfigError: if that field cannot split the figure, or a scale does not apply.
+        ConfigError: if a field cannot split the figure, or a scale does not apply.
     """
 
     def __init__(
         self,
-        command: CompareCommand,
         table: Standings,
-        kept: Standings,
-        *,
+        chosen: Collection[str],
         effect: effects.Effect | None,
-        split_by: str,
-        against: Sequence[str],
+        layout: Layout,
+        width: float,
         title: str,
     ):
-        self._command = command
+        question = table.question
+        self.drawn: Any = None
         self._table = table
-        self._kept = kept
-        self._effect = effect
-        self._against = against
+        self._question = question
+        self._is_tuned = bool(chosen)
+        # In this order a line keeps its color, whichever learning rate is its best.
+        names = (name for names in table.rivals.values() for name in names)
+        self._kept = [name for name in names if name in chosen or not chosen]
+        self._effect = None if question.has_curves else effect
+        self._layout = layout
+        self._width = width
         self._title = title
-        self._network = "" if command._networks[1:] else command.network
-        self._panel = Panel.read(command.panel)
         self._maps = (
-            HeatMaps(effect, split_by) if effect and self._panel.second else None
+            HeatMaps(effect, question.second) if effect and question.second else None
         )
-        self._facets = self._split(split_by) if self._panel.facet else None
-        if self._bars and (command.layout.ylim or command.layout.yscale != "auto"):
+        self._facets = self._split() if question.facet else None
+        if self._bars and (layout.ylim or layout.yscale != "auto"):
             raise ConfigError(
                 "--ylim and --yscale: bars are horizontal. Use --xlim or --xscale."
             )
@@ -72,96 +78,125 @@ class Figure:
         """The titles of the panels, if there are several."""
         return [*self._facets.panels] if self._facets else []
 
-    def _split(self, field: str) -> Facets:
-        table = self._table
+    def _split(self) -> Facets:
         if self._effect:
-            lines = self._effect.points["line"].to_dict()
+            parts = dict(self._effect.points[["parts"]].itertuples())
         else:
-            lines = {name: table.contenders[name] for name in self._kept_by_contender()}
-        return Facets(table, field, {str(k): x for k, x in lines.items()})
+            parts = {name: self._table.parts(name) for name in self._kept}
+        return Facets(self._table, self._question.facet, parts, self._details)
 
-    def show(self, path: Path) -> None:
-        """Write the figure."""
+    def _details(self, lines: Mapping[str, str]) -> Mapping[str, str]:
+        """Return the details of each line, given the line of each setting."""
+        if self._effect:
+            return self._effect.only(lines).details
+        details = self._table.details
+        return {line: ", ".join(details[name].values()) for name, line in lines.items()}
+
+    def write(self, path: Path) -> None:
+        """Draw the figure, and say so."""
         console = base.console()
-        if self._panel.has_curves and len(self._curves()) < len(self._kept.settings):
+        if self._question.has_curves and len(self.curves) < len(self._kept):
             console.print(
                 "Drawing the best settings (--every draws all) ...", style="dim"
             )
-        self._draw(path)
+        self.drawn = self.draw(path)
         console.print(f"written: {path}", soft_wrap=True)
-        self._command._show(path, self._draw)
+        if self._layout.ylim and not self._maps:
+            self._warn_if_empty(*self._layout.ylim)
 
-    def _curves(self) -> list[costs.Aligned]:
-        command, table = self._command, self._table
-        if command.every and not command.best:
-            return [*table.settings.values()]
-        if self._kept is table:
-            return table.drawn()
-        settings = [table.settings[name] for name in self._kept_by_contender()]
-        if not command.panel:
-            return settings
-        # The table has the tuned fields. They stay if a label has values, such as
-        # fedprox-0.1, which may not be the tuned ones.
-        return [
-            x
-            if _has_values_in_label(x.runs[0])
-            else x._replace(name=table.contenders[x.name])
-            for x in settings
-        ]
+    def _warn_if_empty(self, low: float, high: float) -> None:
+        panels = [x for x in self.drawn.axes if x.get_ylim() == (low, high)]
+        ends = [x.dataLim.intervaly for x in panels if x.dataLim.y0 <= x.dataLim.y1]
+        if ends and all(top < low or high < bottom for bottom, top in ends):
+            warn(
+                f"--ylim: the figure is empty between {low:g} and {high:g}. Its values "
+                f"are between {np.min(ends):.3g} and {np.max(ends):.3g}."
+            )
 
-    def _kept_by_contender(self) -> list[str]:
-        """In this order a line keeps its color, whichever learning rate is its best."""
-        names = (name for names in self._table.rivals.values() for name in names)
-        return [name for name in names if name in self._kept.settings]
+    @functools.cached_property
+    def curves(self) -> dict[str, str]:
+        """The name of the curve of each drawn setting."""
+        table = self._table
+        if self._question.draws_all:
+            return {name: name for name in table.settings}
+        if not self._is_tuned:
+            return {setting.name: setting.name for setting in table.drawn()}
+        return {x: table.contenders[x] if self._is_short(x) else x for x in self._kept}
 
-    def _draw(self, path: Path) -> None:
-        command, axis = self._command, self._panel.axis
-        network, width, layout = self._network, command.width, command.layout
+    def _is_short(self, name: str) -> bool:
+        """Return whether a curve has the name of its contender, without the rate."""
+        if self._question.draws_all or not self._is_tuned:
+            return False
+        run = self._table.groups[name][0]
+        labels = [self._table.grid.labels[x] for x in self._kept]
+        renamed = self._layout.names
+        if (
+            run.label in renamed
+            and name not in renamed
+            and labels.count(run.label) == 1
+        ):
+            return True
+        # A label such as fedprox-0.1 has values, which may not be the tuned ones.
+        return self._question.kind == "curves" and not _has_values_in_label(run)
+
+    def draw(self, path: Path) -> Any:
+        """Write the figure, and return it."""
+        question = self._question
+        layout = self._layout
         if self._maps:
-            self._maps.draw(path, width, layout)
-        elif self._facets:
-            self._facets.draw(self._plot, path, width, layout, self._bars)
-        elif self._effect:
-            with figures.paper_panels(path, width, bars=self._bars) as (panel,):
+            return self._maps.draw(path, self._width, layout)
+        if self._facets:
+            return self._facets.draw(self._plot, path, self._width, layout, self._bars)
+        if self._effect:
+            with figures.paper_panels(path, self._width, bars=self._bars) as (panel,):
                 self._plot(panel)
-        elif axis:
-            options = network, width, layout, self._style()
-            aligned.draw_panel(self._curves(), self._key, axis, path, *options)
-        else:
-            options = network, self._title, layout, self._style()
-            aligned.draw(self._curves(), self._key, self._against, path, *options)
+            return panel.figure
+        curves = self._named(self.curves)
+        short = {k: line for k, line in self.curves.items() if self._is_short(k)}
+        style = self._style(None, self._details(short))
+        axes = question.axes.drawn
+        if question.kind == "curves":
+            options = question.machine.network, self._width, layout, style
+            return aligned.draw_panel(curves, question.curve, axes[0], path, *options)
+        options = question.machine.network, self._title, layout, style
+        return aligned.draw(curves, question.curve, axes, path, *options)
 
-    @property
-    def _key(self) -> str:
-        """The recorded number of the curves."""
-        return "train/loss" if self._panel.result == TRAINING else self._table.metric
+    def _named(self, lines: Mapping[str, str]) -> list[costs.Aligned]:
+        return [self._table.settings[k]._replace(name=x) for k, x in lines.items()]
 
     @property
     def _bars(self) -> int:
         """The most bars of a panel."""
-        if self._panel.axis != ALGORITHM:
+        if self._question.kind != "bars":
             return 0
         if self._facets:
             return max(len(facet.lines) for facet in self._facets.panels.values())
-        return len(self._kept.settings)
+        return len(self._kept)
 
-    def _style(self, facet: Facet | None = None) -> aligned.Style:
-        look = figures.look_on_paper if self._panel.axis else figures.line_style
-        colors = facet.colors if facet else None
-        return aligned.Style(look, self._table.has_deviations, colors)
+    def _style(
+        self, colors: Mapping[str, str] | None, details: Mapping[str, str]
+    ) -> aligned.Style:
+        is_panel = self._question.kind == "curves"
+        look = figures.look_on_paper if is_panel else figures.line_style
+        return aligned.Style(look, self._question.has_deviations, colors, details)
 
     def _plot(self, panel: Any, facet: Facet | None = None) -> None:
         """Fill a panel with an effect, or with the curves of a facet."""
-        command, effect = self._command, self._effect
-        if effect:
-            plot = bars.plot if self._bars else effect_figures.plot
+        question = self._question
+        colors = facet.colors if facet else None
+        if effect := self._effect:
             effect = effect.only(facet.lines) if facet else effect
-            plot(panel, effect, command.layout, self._style(facet).colors)
+            if self._bars:
+                bars.plot(panel, effect, self._layout, colors)
+            else:
+                details = facet.details if facet else None
+                effect_figures.plot(panel, effect, self._layout, colors, details)
         elif facet:
-            settings = self._table.settings
-            curves = [settings[k]._replace(name=x) for k, x in facet.lines.items()]
-            options = self._network, command.layout, self._style(facet)
-            aligned.plot(panel, curves, self._key, self._panel.axis, *options)
+            style = self._style(colors, facet.details)
+            options = question.axes.drawn[0], question.machine.network, self._layout
+            aligned.plot(
+                panel, self._named(facet.lines), question.curve, *options, style
+            )
 
 
 def _has_values_in_label(run: Finished) -> bool:

@@ -24,6 +24,7 @@ _Axis = Literal[
     "uplink+downlink",
     "rounds",
 ]
+_SPAN = re.compile(r"end|epoch|round|step|\s*\d*\.?\d+\s*%\s*")
 
 
 @dataclass(frozen=True)
@@ -45,8 +46,10 @@ class CompareCommand:
         network: Also predict the training time on a network: a bandwidth per node such
             as 100mbit, with a latency 100mbit@5ms, a preset, or a file; see
             docs/networks.md. Several, as in 1gbit,10gbit, make `network` a field.
-        compute: Compute time of a step on the predicted machine, in seconds. A+B adds
-            stragglers: an exponential time with mean B for each worker and step.
+        compute: Compute time of a step on the predicted machine, such as 0.05 or 50ms.
+            It is for the setting with the fewest samples in a step or round; the others
+            take longer in proportion. A+B adds stragglers: an exponential time with
+            mean B for each worker and step.
         cluster: NODESxGPUS such as 4x8: the nodes of the runs' workers. By default as
             in the runs (per_node) or the network's file; otherwise each worker is a
             node.
@@ -58,10 +61,11 @@ class CompareCommand:
             bytes_per_worker. The last two rank runs only with --better or --until, and
             a name from an algorithm's client.record also with --best. perplexity, error
             and best_accuracy are derived. accuracy:sd shows standard deviations over
-            seeds, in place of standard errors.
-        until: Show the cost of reaching this value of the metric, instead of the best
-            value that all runs reached. `end` shows the totals and their gains;
-            `epoch`, `round` and `step` show the mean costs of one.
+            seeds, in place of standard errors. If the first metric is of a validation
+            set, such as val_accuracy, it chooses the best settings for test metrics.
+        until: Show the cost of reaching this value of the metric, such as 0.9 or 90%,
+            instead of the best value that all runs reached. `end` shows the totals and
+            their gains; `epoch`, `round` and `step` show the mean costs of one.
         figure: File for the figure: PNG, SVG or PDF. By default compare.png in the
             first folder. Figures of further tasks are numbered.
         every: Draw every setting. By default, a figure with more than eight settings
@@ -103,7 +107,9 @@ class CompareCommand:
     cluster: str = ""
     parameters: str = ""
     metric: str = ""
-    until: float | Literal["end", "epoch", "round", "step"] | None = None
+    until: Annotated[
+        float | str | None, tyro.conf.arg(metavar="VALUE|end|epoch|round|step")
+    ] = None
     figure: Path | None = None
     every: bool = False
     best: bool = False
@@ -117,6 +123,11 @@ class CompareCommand:
     def __post_init__(self):
         if not isinstance(self.compute, str):
             require_ranges(self, {"compute": (0, 10**9)}, "--")
+        if isinstance(self.until, str) and not _SPAN.fullmatch(self.until):
+            raise ConfigError(
+                "--until: must be a number such as 0.9 or 90%, or one of end, epoch, "
+                f"round and step; got {quote(self.until)}."
+            )
         require_ranges(self, {"width": (1.5, 20)}, "--")
         is_single = self.panel or len(self.against) == 1
         if (self.layout.xlim or self.layout.xlabel) and not is_single:
@@ -148,5 +159,5 @@ class CompareCommand:
         names = re.findall(r"(?:(?<![\w.])\d+,\d|[^,])+", self.network)
         return [*dict.fromkeys(name.strip() for name in names)] or [""]
 
-    def _show(self, path: Path, draw: Callable[[Path], None]) -> None:
+    def _show(self, path: Path, draw: Callable[[Path], object]) -> None:
         """Show a written figure, where that is possible; ``draw`` writes it again."""

@@ -1,6 +1,7 @@
 """Draw the curves of finished runs against their costs."""
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -19,6 +20,7 @@ from bagua_jax.experiments._reports import (
 from bagua_jax.experiments._reports.costs import Aligned, known_axes
 from bagua_jax.experiments._reports.curves import have_own_models, trailing_median
 from bagua_jax.experiments._reports.curves import words as metric_words
+from bagua_jax.experiments._reports.effects import named
 from bagua_jax.experiments._reports.figures import (
     band,
     drawable,
@@ -56,11 +58,13 @@ class Style:
         look: maps the position and the color of a line to matplotlib's options.
         has_deviations: whether bands are standard deviations, and not standard errors.
         colors: by line, in the order of all panels; by default those of one panel.
+        details: by line, the tuned values that its name omits.
     """
 
     look: Callable[[int, str], dict[str, Any]] = line_style
     has_deviations: bool = False
     colors: Mapping[str, str] | None = None
+    details: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
 ON_SCREEN = Style()
@@ -89,8 +93,8 @@ def draw(
     title: str = "",
     layout: Layout = _DEFAULT,
     style: Style = ON_SCREEN,
-) -> None:
-    """Plot training loss and metric of all runs against some axes.
+) -> Any:
+    """Plot training loss and metric of all runs against some axes; return the figure.
 
     Args:
         aligned: the runs.
@@ -120,6 +124,7 @@ def draw(
         figure.suptitle(drawable(title))
         path.parent.mkdir(parents=True, exist_ok=True)
         figure.savefig(path, bbox_inches="tight")  # makes room for long names
+    return figure
 
 
 def draw_panel(
@@ -131,7 +136,7 @@ def draw_panel(
     width: float = 3.25,
     layout: Layout = _DEFAULT,
     style: Style = ON_PAPER,
-) -> None:
+) -> Any:
     """Plot one metric against one axis, without a title, for a column of a paper.
 
     Args:
@@ -146,6 +151,7 @@ def draw_panel(
     """
     with figures.paper_panels(path, width) as (panel,):
         plot(panel, aligned, metric, axis, between, layout, style)
+    return panel.figure
 
 
 def plot(
@@ -179,18 +185,12 @@ def _plot(
     color = style.colors or colors.of_settings({x.name: x.runs for x in aligned})
     labels = [setting.runs[0].label for setting in aligned]
     for setting, label in zip(aligned, labels, strict=True):
-        if not all(len(costs.curve(run, key)[0]) for run in setting.runs):
-            continue  # curves from other programs may have no training loss
-        if not all(axis in axes for axes in setting.axes):
+        if (curve := by_seed(setting, key, axis)) is None:
             continue
-        steps, recorded = _curves_by_seed(setting, key)
-        at = np.mean([axes[axis](steps) for axes in setting.axes], 0)
+        at, values, recorded = curve
         kept = at > 0 if _is_logarithmic(axis, layout) else at >= 0
-        values = recorded
-        if key == _LOSS:
-            values = np.apply_along_axis(trailing_median, 1, recorded)
         is_alone = labels.count(label) == 1 and not style.colors
-        name = _legend(setting, layout, is_alone)
+        name = _legend(setting, layout, is_alone, style.details.get(setting.name, ""))
         if not recorded.any():  # a logarithmic axis hides it
             name += " (0 in all records)"
         look = style.look([*color].index(setting.name), color[setting.name])
@@ -208,14 +208,33 @@ def _plot(
             panel.plot(at[kept], mean[kept], "-", zorder=1, gid=_RECORDED, **faint)
 
 
-def _legend(setting: Aligned, layout: Layout, is_alone: bool) -> str:
+def by_seed(
+    setting: Aligned, key: str, axis: str
+) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
+    """Return a curve's costs, [k], and its drawn and its recorded values, [seeds, k].
+
+    The result is ``None`` if a run lacks the number or the axis.
+    """
+    if not all(len(costs.curve(run, key)[0]) for run in setting.runs):
+        return None  # curves from other programs may have no training loss
+    if not all(axis in axes for axes in setting.axes):
+        return None
+    steps, recorded = _curves_by_seed(setting, key)
+    at = np.mean([axes[axis](steps) for axes in setting.axes], 0)
+    if key == _LOSS:
+        return at, np.apply_along_axis(trailing_median, 1, recorded), recorded
+    return at, recorded, recorded
+
+
+def _legend(setting: Aligned, layout: Layout, is_alone: bool, details: str) -> str:
     """Name a curve; several curves of a renamed label keep their settings."""
     run = setting.runs[0]
     name = setting.name
     if name not in layout.names:
         is_renamed = is_alone and run.label in layout.names
         name = run.label if is_renamed else in_legend(name, run, layout.names)
-    name = figures.legend_text(layout.renamed(name, figures.plain_text))
+    rename = functools.partial(layout.renamed, escape=figures.plain_text)
+    name = figures.legend_text(named(name, details, rename))
     has_diverged = any(each.summary["diverged"] for each in setting.runs)
     return f"{name} (diverged)" if has_diverged else name
 

@@ -1,11 +1,12 @@
 """Draw a bar for each algorithm."""
 
+import functools
 import textwrap
 from collections.abc import Mapping
 from typing import Any
 
 from bagua_jax.experiments._reports import colors, costs, effect_tables, figures
-from bagua_jax.experiments._reports.effects import Effect
+from bagua_jax.experiments._reports.effects import Effect, named
 from bagua_jax.experiments._reports.layout import Layout
 
 _COMPUTE = {"color": "#b9bec6", "label": "compute"}
@@ -21,8 +22,8 @@ def plot(
     rows = range(len(points))
     means = points["mean"].fillna(0)
     errors = points["error"].fillna(0)
-    if "compute" in points:
-        compute = points["compute"].fillna(0)
+    if "compute_seconds" in points:
+        compute = points["compute_seconds"].fillna(0)
         panel.barh(rows, compute, **_COMPUTE)
         panel.barh(rows, means - compute, left=compute, **_COMMUNICATION)
     else:
@@ -37,7 +38,8 @@ def plot(
         place = panel.get_yaxis_transform() if fault else panel.transData
         end = mean + error, row
         panel.annotate(f" {text}", end, xycoords=place, va="center", fontsize=6.5)
-    names = (layout.renamed(line, figures.plain_text) for line in points["line"])
+    rename = functools.partial(layout.renamed, escape=figures.plain_text)
+    names = (named(line, effect.details[line], rename) for line in points["line"])
     panel.set_yticks(rows, [x if "$" in x else textwrap.fill(x, 24) for x in names])
     panel.set_ylim(len(rows) - 0.4, -0.6)
     panel.margins(x=0.3)

@@ -4,12 +4,15 @@ import dataclasses
 import functools
 import math
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
-import numpy as np
-
-from bagua_jax.experiments._reports import costs, ranking
+from bagua_jax.experiments._reports import baselines, costs, ranking
+from bagua_jax.experiments._reports.baselines import Baseline
 from bagua_jax.experiments._reports.effects import Effect
-from bagua_jax.experiments._reports.grid import ALGORITHM, TRAFFIC, Value
+from bagua_jax.experiments._reports.grid import ALGORITHM, TRAFFIC, is_within
+
+if TYPE_CHECKING:
+    import pandas
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,16 +41,13 @@ class Contrasts:
     def _best_of(self, means: Mapping[str, float]) -> list[str]:
         """Name the settings with the best result, unless all have it."""
         valid = [name for name, mean in means.items() if math.isfinite(mean)]
-        if not valid or (self.effect.table.tuned_by and not self.effect.cost):
+        effect = self.effect
+        table = effect.table
+        if not valid or not (table.question.is_goal or effect.cost):
             return []
-        if not self.effect.cost:
-            best = self.effect.table.rank(valid).best
-        elif (
-            self.effect.table.until is not None
-            and self.effect.field
-            and self.effect.quantity in costs.AXES
-        ):
-            best = self.effect.table.cheapest(valid, self.effect.cost)
+        has_target = table.question.until is not None and effect.quantity in costs.AXES
+        if not effect.cost or (has_target and effect.field):
+            best = table.best_of(valid, table.column(effect.cost))
         else:
             best = max(valid, key=lambda name: self.effect.sign * means[name])
         tied = [name for name in valid if ranking.are_same(means[name], means[best])]
@@ -64,63 +64,61 @@ class Contrasts:
         return effect.field == "workers" or (is_alone and has_first)
 
     @functools.cached_property
-    def reference(self) -> str:
+    def baseline(self) -> Baseline:
         """What the gains are over."""
-        if stated := self.effect.table.stated_reference:
-            return stated
+        effect = self.effect
+        table = effect.table
+        points = effect.points
+        if stated := baselines.stated(table):
+            # Without a field, each setting has a point for each network.
+            return dataclasses.replace(stated, shares_x=not effect.field)
         if self._is_along_lines:
-            return f"{self.effect.title} {next(iter(self.effect.ticks.values()))}"
-        if len({*self.effect.labels.values()}) == 1:
-            return next(iter(self.effect.lines))
-        levels = self.effect.points.loc[self.effect.points["x"].isna(), "label"]
-        return self.effect.table.usual_baseline or next(
-            iter(levels), self.effect.table.baseline
-        )
+            first, text = next(iter(effect.ticks.items()))
+            names = [*points.loc[points["x"] == first].index]
+            return Baseline(f"{effect.title} {text}", names, columns=["line"])
+        shares_x = effect.field not in TRAFFIC
+        if table.has_one_label:
+            line, rows = next(iter(effect.lines.items()))
+            return Baseline(line, [*rows.index], shares_x=shares_x)
+        levels = points.loc[points["x"].isna(), "label"]
+        label = table.usual_baseline or next(iter(levels), table.baseline)
+        baseline = baselines.of_label(table, label)
+        values = points.loc[points["label"] == label, "x"]
+        if shares_x and values.nunique(dropna=False) > 1:
+            return dataclasses.replace(baseline, shares_x=True)
+        if shares_x and not any(is_within(effect.field, x) for x in table.problem_keys):
+            # Its only value serves all columns.
+            details = *baseline.details, table.grid.said(values.index[0], effect.field)
+            return dataclasses.replace(baseline, details=(*filter(None, details),))
+        return baseline
 
     @functools.cached_property
-    def gains(self) -> list[float]:
-        """The cost of each point's reference, divided by its own; NaN if unknown."""
-        points = self.effect.points[["line", "x", "mean"]].itertuples()
-        return [
-            self._reference_cost(name, line, x) / mean if mean else math.nan
-            for name, line, x, mean in points
-        ]
-
-    def _reference_cost(self, name: str, line: str, x: Value) -> float:
-        """Of several settings of the baseline, the cheapest in the condition counts."""
-        table = self.effect.table
-        if table.stated_reference:
-            rows = self.effect.points
-            if not self.effect.field:  # each setting has a point for each network
-                rows = rows.loc[rows["x"] == x]
-            return rows.loc[rows.index.isin(table.references(name)), "mean"].min()
-        if self._is_along_lines:
-            rows = self.effect.lines[line]
-            return rows.loc[rows["x"] == next(iter(self.effect.ticks)), "mean"].min()
-        rows = self.effect.points
-        rows = rows.loc[(rows[["label", "line"]] == self.reference).any(axis=1)]
-        if len(rows) > 1 and self.effect.field not in TRAFFIC:
-            rows = rows.loc[rows["x"].isna() | (rows["x"] == x)]
-        if len(rows) > 1:
-            conditions = self.effect.table.conditions
-            rows = rows.loc[[conditions[k] == conditions[name] for k in rows.index]]
-        return rows["mean"].min()
+    def points(self) -> "pandas.DataFrame":
+        """The effect's points; costs get their gains."""
+        effect = self.effect
+        if effect.quantity not in costs.AXES:
+            return effect.points
+        return baselines.joined(effect.points, effect.table, self.baseline)
 
     def as_gains(self) -> Effect:
-        """Replace the costs by their gains; errors omit that of the reference."""
-        points = self.effect.points
+        """Replace the costs by their gains."""
+        points = self.points
         faults = [
             fault or ("no reference" if math.isnan(gain) else "")
-            for fault, gain in zip(points["fault"], self.gains, strict=True)
+            for fault, gain in zip(points["fault"], points["gain"], strict=True)
         ]
-        errors = np.asarray(points["error"] / points["mean"]) * self.gains
-        points = points.assign(mean=self.gains, error=errors, fault=faults)
+        points = points.assign(
+            mean=points["gain"], error=points["gain_error"], fault=faults
+        )
         return dataclasses.replace(
-            self.effect, points=points, relative_to=self.reference
+            self.effect,
+            points=points,
+            relative_to=self.baseline.name,
+            relative_details=", ".join(self.baseline.details),
         )
 
     @functools.cached_property
     def has_gains(self) -> bool:
         """Whether a table shows gains beside its costs."""
         is_cost = self.effect.field != "" and self.effect.quantity in costs.AXES
-        return is_cost and sum(map(math.isfinite, self.gains)) > 1
+        return is_cost and sum(map(math.isfinite, self.points["gain"])) > 1

@@ -2,7 +2,7 @@
 
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -11,10 +11,13 @@ from bagua_jax.experiments._reports import (
     direction,
     rounds,
     traffic,
+    work,
 )
 from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments._reports.curves import cumulative, seconds
+from bagua_jax.experiments._reports.question import Machine
 from bagua_jax.experiments._reports.seeds import (
+    BASELINE,
     grouped,
 )
 from bagua_jax.experiments.runs.finished import Finished
@@ -77,7 +80,8 @@ def align(
     Args:
         runs: at least one run.
         between: the network for predicted seconds; empty for none.
-        compute: compute time of a step in seconds, without communication.
+        compute: compute time of a step in seconds, without communication. It is that
+            of the setting with the fewest samples; the others take longer.
 
     Raises:
         ConfigError: as in :func:`network_of`.
@@ -86,57 +90,77 @@ def align(
         Aligned(name, own, [*map(_available_axes, own)])
         for name, own in grouped(runs).items()
     ]
-    return [timed(x, between, compute) for x in aligned] if between else aligned
+    if not isinstance(compute, ShiftedExponential):
+        compute = ShiftedExponential(compute, 0.0)
+    return timed(aligned, between, compute) if between else aligned
+
+
+def on_machine(runs: Sequence[Finished], machine: Machine) -> list[Aligned]:
+    """Put runs on the stated nodes, scale their messages, and :func:`align` them."""
+    placed = []
+    for network in machine.networks or ("",):
+        there = [x for x in runs if x.settings.get("network", network) == network]
+        there.sort(key=lambda run: run.label != BASELINE)
+        there = traffic.with_links_of_other_seeds(there)
+        there = traffic.on_same_nodes(there, machine.cluster, network)
+        if machine.parameters:
+            there = traffic.for_parameters(there, machine.parameters)
+        placed += there
+    return align(placed, next(iter(machine.networks), ""), machine.compute)
+
+
+def work_of(settings: Iterable[Aligned]) -> work.Work:
+    """Compare the samples in a step of some settings."""
+    return work.of_runs({setting.name: setting.runs[0] for setting in settings})
 
 
 def timed(
-    setting: Aligned, between: str, compute: float | ShiftedExponential
-) -> Aligned:
-    """Give a setting the axis ``predicted``; the arguments are as in :func:`align`."""
-    if not isinstance(compute, ShiftedExponential):
-        compute = ShiftedExponential(compute, 0.0)
-    clock = Clock(between, compute)
+    settings: Sequence[Aligned], between: str, compute: ShiftedExponential
+) -> list[Aligned]:
+    """Add the axis ``predicted``; a field ``network`` replaces ``between``."""
+    factors = work_of(settings).factors
+    predicted = []
+    for setting in settings:
+        clock = Clock(setting.runs[0].settings.get("network", between), compute)
+        predicted.append(_timed(setting, clock.scaled(factors.get(setting.name, 1))))
+    return predicted
+
+
+def _timed(setting: Aligned, clock: Clock) -> Aligned:
     axes = [dict(of_run) for of_run in setting.axes]
     for run, of_run in zip(setting.runs, axes, strict=True):
         if (ends := clock.seconds(run.summary, run.run)) is not None:
             steps = np.arange(len(ends))
             of_run["predicted"] = functools.partial(np.interp, xp=steps, fp=ends)
-            alone = compute.asynchronous * steps
+            alone = clock.compute.asynchronous * steps
             # Random times may fall short of their mean, and sums are rounded.
             alone = np.where(alone < (1 - 1e-9) * ends, alone, ends)
             of_run[COMPUTE] = functools.partial(np.interp, xp=steps, fp=alone)
     return setting._replace(axes=axes)
 
 
-def after(setting: Aligned, axis: str, steps: Sequence[float]) -> list[float]:
-    """Return the cost of each seed after its steps; empty if one is unknown."""
-    if not all(axis in axes for axes in setting.axes) or np.isnan(steps).any():
-        return []
-    pairs = zip(setting.axes, steps, strict=True)
-    return [float(axes[axis](np.array([step], float))[0]) for axes, step in pairs]
+def paces(run: Finished, totals: Mapping[str, float]) -> dict[str, float]:
+    """Return :data:`PACES`, and each :func:`of_compute`, from a run's whole costs."""
+    if "predicted" not in totals:
+        return {}
+    steps = totals["steps"] or math.nan
+    samples = run.run.taking * work.samples(run.run, math.nan) * steps
+    compute = totals.get(COMPUTE, math.nan)
+
+    def within(seconds: float) -> dict[str, float]:
+        return {
+            "time": seconds / steps,
+            "throughput": samples / (seconds or math.nan),
+            "efficiency": compute / (seconds or math.nan),
+        }
+
+    alone = {of_compute(pace): x for pace, x in within(compute).items()}
+    return within(totals["predicted"]) | alone
 
 
-def total(setting: Aligned, axis: str, per: str = "") -> list[float]:
-    """Return each seed's whole cost, or its ratio to another; empty if unknown."""
-    steps = [run.summary["steps"] for run in setting.runs]
-    totals = after(setting, axis, steps)
-    if not (per and totals):
-        return totals
-    units = after(setting, per, steps)
-    return np.divide(totals, units).tolist() if units and all(units) else []
-
-
-def pace(setting: Aligned, kind: str, clock: str = "predicted") -> list[float]:
-    """Return one of :data:`PACES` for each seed, in seconds of the axis ``clock``."""
-    if kind == "time":
-        return total(setting, clock, "steps")
-    if kind == "efficiency":
-        return total(setting, COMPUTE, clock)
-    speeds = total(setting, "steps", clock)
-    run = setting.runs[0].run
-    if not speeds or isinstance(run.batch_size, str) or run.local_epochs:
-        return []
-    return [run.taking * run.batch_size * run.accumulate * speed for speed in speeds]
+def of_compute(cost: str) -> str:
+    """Name predicted seconds, or a pace, without communication and waiting."""
+    return f"{cost} of {COMPUTE}" if cost in PACES else COMPUTE
 
 
 def headers(runs: Sequence[Finished]) -> dict[str, str]:
@@ -195,17 +219,40 @@ def reached(
     Returns:
         The target, and the step of each run; NaN if it never reaches the target.
     """
+    is_stated = target is not None
+    target = common_best(runs, metric) if target is None else target
+    arrivals = []
+    for run in runs:
+        steps, values = curve(run, metric)
+        hits = steps[reaches(values, metric, target, is_stated)]
+        arrivals.append(float(hits[0]) if len(hits) else math.nan)
+    return target, arrivals
+
+
+def common_best(runs: Sequence[Finished], metric: str) -> float:
+    """Return the best value that all runs reach, except diverged ones; or NaN."""
     sign = direction.sign(metric)
-    curves = [curve(run, metric) for run in runs]
-    if target is None:
-        ends = [
-            np.max(sign * v)
-            for (_, v), r in zip(curves, runs, strict=True)
-            if len(v) and not r.summary["diverged"]
-        ]
-        target = sign * float(min(ends)) if ends else math.nan
-    found = []
-    for steps, values in curves:
-        hits = np.flatnonzero(sign * values >= sign * target)
-        found.append(float(steps[hits[0]]) if len(hits) else math.nan)
-    return target, found
+    curves = (curve(x, metric)[1] for x in runs if not x.summary.get("diverged"))
+    bests = [np.max(sign * values) for values in curves if len(values)]
+    return sign * float(min(bests, default=math.nan))
+
+
+def reaches(
+    values: np.ndarray, metric: str, target: float, is_stated: bool = True
+) -> np.ndarray:
+    """Return which values are at a target, or beyond it.
+
+    A target that a user has stated allows for two roundings in the values' precision.
+
+    >>> reaches(np.float32([0.9499, 0.95]).astype(float), "accuracy", 0.95).tolist()
+    [False, True]
+    """
+    with np.errstate(over="ignore"):
+        is_single = values == values.astype(np.float32)
+    size = abs(target)
+    is_rest = metric.endswith("error") and 1e-3 <= target < 100
+    if is_rest:  # an error has the rounding of its accuracy
+        size = 1 if target < 1 else 100
+    is_single |= is_rest or "accuracy" in metric
+    slack = is_stated * size * np.where(is_single, 2.0**-22, 2.0**-51)
+    return direction.sign(metric) * (values - target) >= -slack

@@ -1,15 +1,16 @@
 """Draw results against the values of a field."""
 
+import functools
 import textwrap
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from bagua_jax.experiments._reports import colors, costs, figures
-from bagua_jax.experiments._reports.effects import SPEEDUP, Effect
+from bagua_jax.experiments._reports import baselines, colors, costs, figures
+from bagua_jax.experiments._reports.effects import SPEEDUP, Effect, named
 from bagua_jax.experiments._reports.layout import Layout
-from bagua_jax.experiments._reports.standings import DIVERGED, MISSED
+from bagua_jax.experiments._reports.pipeline import DIVERGED, MISSED, PARTLY
 
 if TYPE_CHECKING:
     import pandas
@@ -26,8 +27,14 @@ def plot(
     effect: Effect,
     layout: Layout = _DEFAULT,
     color: Mapping[str, str] | None = None,
+    details: Mapping[str, str] | None = None,
 ) -> None:
-    """Plot each line with its standard errors, and mark the points without a result."""
+    """Plot each line with its standard errors, and mark the points without a result.
+
+    ``color`` and ``details`` are by line, for a panel that is one of several.
+    """
+    details = effect.details if details is None else details
+    rename = functools.partial(layout.renamed, escape=figures.plain_text)
     scale = effect.scale
     if effect.numbers and layout.xscale != "auto":
         scale = layout.xscale
@@ -39,7 +46,7 @@ def plot(
     sloped = [line for line, rows in effect.lines.items() if any(rows["x"].notna())]
     failed = {}
     for line, rows in effect.lines.items():
-        name = figures.legend_text(layout.renamed(line, figures.plain_text))
+        name = figures.legend_text(named(line, details.get(line, ""), rename))
         has_no_time = not effect.field and rows["fault"].iloc[0]  # on any network
         if line not in sloped or has_no_time:
             _plot_level(panel, rows, color[line], name)
@@ -79,8 +86,12 @@ def plot(
 def _plot_linear_speedup(panel: Any, effect: Effect) -> None:
     """Plot the ideal, if gains are over one number of workers, and can grow with it."""
     table = effect.table
-    first = table.firsts.get("workers") if table.stated_reference else effect.numbers[0]
-    if first and not table.has_totals and effect.cost != "epochs":
+    first = (
+        table.question.firsts.get("workers")
+        if baselines.stated(table)
+        else effect.numbers[0]
+    )
+    if first and not table.question.has_totals and effect.cost != "epochs":
         workers = np.geomspace(effect.numbers[0], effect.numbers[-1])
         panel.plot(workers, workers / float(first), **_IDEAL, label="linear")
 
@@ -113,7 +124,8 @@ def _mark_failures(
     kinds = {}
     for row, (color, rows) in enumerate(by_color.items()):
         depth = strip * (row + 0.75) / (len(by_color) + 0.5)
-        for fault, points in rows.groupby("fault"):
+        faults = rows["fault"].mask(rows["fault"].str.startswith(PARTLY), MISSED)
+        for fault, points in rows.groupby(faults):
             marker = _MARKS.get(str(fault), "$?$")
             kinds[fault] = {"marker": marker, "s": 28, "linewidths": 1}
             heights = np.full(len(points), 1 - depth if is_up_worse else depth)

@@ -2,9 +2,9 @@
 
 import dataclasses
 import functools
+import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
-from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 from bagua_jax.experiments._reports import (
@@ -22,7 +22,7 @@ from bagua_jax.experiments._reports.grid import (
     Value,
     is_within,
 )
-from bagua_jax.experiments._reports.standings import MOST_LINES, Standings
+from bagua_jax.experiments._reports.standings import MOST_LINES, Parts, Standings
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.network import ShiftedExponential, _rates
 
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 OF_NETWORK = {"bandwidth": ("bit/s", (1e6, 1e11)), "latency": ("s", (1e-5, 1e-1))}
 """The unit and the usual range of each property of a network."""
 
+USUAL_NETWORK = "10gbit"
+"""It gives the property that a panel does not vary."""
 SPEEDUP = "speedup"
 
 _MOST_PANELS = 3
@@ -45,15 +47,17 @@ class Effect:
 
     Attributes:
         table: the standings that chose the settings; of many networks, the first.
-        points: rows of ``Standings.frame``, with their ``line`` and their value ``x``.
+        points: rows of ``Standings.frame``, with their value ``x``, their ``line``,
+            and the ``parts`` of its name.
             A line without the field has one row, whose ``x`` is missing. Predicted
-            seconds may have their part ``compute``, and speeds their ``ideal``.
+            seconds may have their ``compute_seconds``, and speeds their ``ideal``.
         title: the name of the field.
         ticks: the text of each value, in the order of the axis.
         cost: as in ``Standings.result``; empty for the final metric.
         field: a column of the grid, or ``ALGORITHM``; empty for the network.
         unit: of the values, if they have one.
         relative_to: the reference, if the results are gains in place of costs.
+        relative_details: the values of the reference that some points do not share.
         network: of predicted results, if they have one.
     """
 
@@ -65,6 +69,7 @@ class Effect:
     field: str = ""
     unit: str = ""
     relative_to: str = ""
+    relative_details: str = ""
     network: str = ""
 
     @functools.cached_property
@@ -76,6 +81,37 @@ class Effect:
     def labels(self) -> dict[str, str]:
         """The label of each line."""
         return {line: rows["label"].iloc[0] for line, rows in self.lines.items()}
+
+    @functools.cached_property
+    def details(self) -> dict[str, str]:
+        """The text of ``Standings.details`` for each line, in the order of the axis."""
+        details = {}
+        for line, rows in self.lines.items():
+            if self.field:
+                rows = rows.sort_values("x", key=lambda x: x.map(self._places.get))
+            fields = dict.fromkeys(k for x in rows.index for k in self.table.details[x])
+            details[line] = ", ".join(self._along(rows, field) for field in fields)
+        return details
+
+    @functools.cached_property
+    def _places(self) -> dict[Value, int]:
+        return {x: place for place, x in enumerate(self.ticks)}
+
+    def _along(self, rows: "pandas.DataFrame", field: str) -> str:
+        """Describe a field at the points of a line, as in ``local steps 8 / 8 / 2``."""
+        texts = [self.table.details[name].get(field, "-") for name in rows.index]
+        if len({*texts}) == 1:
+            return texts[0]
+        title = self.table.grid.title(field)
+        values = [text.removeprefix(title).lstrip(": ") for text in texts]
+        if not self.field:  # a network has too many points to list
+            pairs = zip(itertools.pairwise(values), rows["x"].iloc[1:], strict=True)
+            values[1:] = [
+                f"{value} from {with_prefix(x, self.unit)}"
+                for (before, value), x in pairs
+                if value != before
+            ]
+        return f"{title} {' / '.join(values)}"
 
     @property
     def numbers(self) -> list[float]:
@@ -116,12 +152,13 @@ class Effect:
         if costs.UNITS.get(self.cost) == "s":
             cost = cost.removesuffix("s") + "seconds"
         if self.relative_to:
-            cost = f"speed-up over {self.relative_to}, in {cost}"
-        if table.per:
-            return f"{cost} per {table.per.removesuffix('s')}"
-        if table.until is None:
+            reference = named(self.relative_to, self.relative_details)
+            cost = f"speed-up over {reference}, in {cost}"
+        if table.question.per:
+            return f"{cost} per {table.question.per.removesuffix('s')}"
+        if table.question.until is None:
             return f"{cost} of the whole run"
-        target = percent.mean_text(table.factor, table.until)
+        target = percent.mean_text(table.factor, table.question.until)
         return f"{cost} to {words(table.metric)} {target}"
 
     @property
@@ -138,16 +175,12 @@ class Effect:
 
     def with_compute(self) -> "Effect":
         """Add the predicted results without communication and waiting."""
-        alone = []
-        for name, fault in self.points[["fault"]].itertuples():
-            if self.cost in costs.PACES and not fault:
-                paces = costs.pace(self.table.settings[name], self.cost, costs.COMPUTE)
-                alone.append(fmean(paces) if paces else math.nan)
-            else:
-                alone.append(
-                    math.nan if fault else self.table.result(name, costs.COMPUTE)[0]
-                )
-        column = "ideal" if self.sign > 0 else "compute"
+        cost = costs.of_compute(self.cost)
+        alone = [
+            math.nan if fault else self.table.result(name, cost)[0]
+            for name, fault in self.points[["fault"]].itertuples()
+        ]
+        column = "ideal" if self.sign > 0 else "compute_seconds"
         return dataclasses.replace(self, points=self.points.assign(**{column: alone}))
 
     def only(self, lines: Mapping[str, str]) -> "Effect":
@@ -172,12 +205,38 @@ class Effect:
         ]
 
 
+def asked(table: Standings, ends: tuple[float, float] | None = None) -> Effect:
+    """Return the effect on a question's axis, whose limits are ``ends``."""
+    question = table.question
+    x = question.x
+    if question.finds_lines and not question.has_curves:
+        table = with_lines(table, ALGORITHM if x in OF_NETWORK else x)
+    if x in OF_NETWORK:
+        network = ",".join(question.machine.networks) or USUAL_NETWORK
+        return of_network(
+            table, x, network, question.machine.compute, ends, question.shown
+        )
+    if x == ALGORITHM:
+        effect = of_algorithms(table, question.shown)
+    else:
+        effect = of_field(table, x, question.shown)
+    if question.has_curves or effect.cost not in ("predicted", *costs.PACES):
+        return effect
+    effect = dataclasses.replace(effect, network=question.machine.network)
+    return effect if question.is_speedup else effect.with_compute()
+
+
+def named(line: str, details: str, rename: Callable[[str], str] = str) -> str:
+    """Join a line and its details, which ``--legend`` renames separately."""
+    return ", ".join(filter(None, [rename(line), details and rename(details)]))
+
+
 def of_field(table: Standings, field: str, cost: str = "") -> Effect:
-    """Tune each value of a field separately; ``table.by`` splits the lines."""
+    """Tune each value of a field separately; ``table.question.by`` splits the lines."""
     table = table.showing(field)
     points = _best_rows(table, cost)
     lines = lines_of(table, field)
-    points = points.assign(x=points[field], line=[lines[x] for x in points.index])
+    points = _on_lines(points.assign(x=points[field]), lines.__getitem__)
     ticks = {}
     for name, x in points["x"].dropna().to_dict().items():
         text = x if isinstance(x, str) else f"{x:.6g}"
@@ -202,7 +261,7 @@ def _order_of(field: str) -> Callable[[Value], list[Any]]:
 def of_algorithms(table: Standings, cost: str = "") -> Effect:
     """Give each contender a line with one point."""
     rows = _best_rows(table, cost)
-    points = rows.assign(x=ALGORITHM, line=rows["contender"])
+    points = _on_lines(rows.assign(x=ALGORITHM), table.parts)
     return Effect(table, points, ALGORITHM, {ALGORITHM: ""}, cost, ALGORITHM)
 
 
@@ -244,21 +303,30 @@ def of_sweep(table: Standings) -> list[Effect]:
 
 def _best_rows(table: Standings, cost: str) -> "pandas.DataFrame":
     """Return each contender's best row; its first one if all have diverged."""
-    rows = table.frame(cost)
+    rows = table.frame(table.column(cost))
     return rows.loc[rows.groupby("contender", sort=False)["best"].idxmax()]
 
 
-def lines_of(table: Standings, field: str) -> dict[str, str]:
+def _on_lines(
+    points: "pandas.DataFrame", name: Callable[[str], Parts]
+) -> "pandas.DataFrame":
+    parts = [*map(name, points.index)]
+    return points.assign(parts=parts, line=[*map(", ".join, parts)])
+
+
+def lines_of(table: Standings, field: str) -> dict[str, Parts]:
     """Name the line of each setting: its contender, without the field on the axis.
 
     A part of the condition that follows from the axis splits no line. For example,
     more workers take fewer steps for the same epochs.
     """
     grid = table.grid
-    keys = sorted({key for condition in table.conditions.values() for key in condition})
+    keys = table.problem_keys
     at_one_value = grid.split([field])
     shown = [
-        x for x in table.by if not is_within(x, field) or grid.varies(x, at_one_value)
+        x
+        for x in table.question.by
+        if not is_within(x, field) or grid.varies(x, at_one_value)
     ]
     for call in [x for x in (*keys, *shown) if is_within(field, x)]:
         shown += [x for x in grid.swept if is_within(x, call) and call != field]
@@ -270,7 +338,7 @@ def lines_of(table: Standings, field: str) -> dict[str, str]:
         if not is_within(field, key) and (is_free or not is_swept):
             problem.append(key)
     return {
-        name: table.contenders[name]
+        name: table.parts(name)
         if grid.value(name, field) is None
         else table.describe(name, [x for x in problem if x in condition], shown)
         for name, condition in table.conditions.items()
@@ -321,11 +389,11 @@ def of_network(
     tables = []
     for x in values:
         name = "{bandwidth}bit@{latency}s".format_map(stated | {varied: x})
-        settings = {k: costs.timed(s, name, compute) for k, s in table.settings.items()}
-        there = dataclasses.replace(table, settings=settings, cost="predicted")
+        settings = costs.timed([*table.settings.values()], name, compute)
+        there = table.with_settings({setting.name: setting for setting in settings})
         tables.append(there)
         rows = _best_rows(there, cost)
-        parts.append(rows.assign(x=x, line=rows["contender"]))
+        parts.append(_on_lines(rows.assign(x=x), there.parts))
     (other,) = stated.keys() - {varied}
     title = f"{varied} ({other} {with_prefix(stated[other], OF_NETWORK[other][0])})"
     ticks: dict[Value, str] = {

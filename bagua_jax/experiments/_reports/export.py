@@ -31,7 +31,12 @@ _MATH = {  # pdflatex refuses most of these characters
     **{"λ": "lambda", "Λ": "Lambda"},
 }
 _FACTORS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
+_FORMULA = re.compile(r"((?<!\\)\$[^$]+(?<!\\)\$)")
 _AMOUNT = re.compile(r"(\d[\d.e+-]*) ([kMGT]?)(B|bit)\b")
+
+
+class Appended(str):
+    """The header of a CSV column that comes last, so that others keep their places."""
 
 
 def write(
@@ -41,6 +46,7 @@ def write(
     records: Sequence[Mapping[str, Any]],
     keeps_units: bool = False,
     footer: str = "",
+    legends: Collection[str] = (),
 ) -> None:
     """Write a table in the format of the path's suffix: .tex, .md or .csv.
 
@@ -51,6 +57,7 @@ def write(
         records: the same rows as plain numbers, for CSV.
         keeps_units: whether LaTeX keeps units in the cells, and not in the headers.
         footer: a line that LaTeX prints below the table.
+        legends: names from ``--legend``, whose formulas LaTeX typesets.
     """
     rows = [[cell.plain for cell in row] for row in table.rows]
     bold = {
@@ -62,7 +69,7 @@ def write(
     if path.suffix.lower() == ".csv":
         text = as_csv(records)
     elif path.suffix.lower() == ".tex":
-        text = as_latex(table.headers, rows, note, keeps_units, footer, bold)
+        text = as_latex(table.headers, rows, note, keeps_units, footer, bold, legends)
     else:
         text = as_markdown(table.headers, rows, note, bold)
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -78,18 +85,29 @@ def as_latex(
     keeps_units: bool = False,
     footer: str = "",
     bold: Collection[tuple[int, int]] = (),
+    legends: Collection[str] = (),
 ) -> str:
     r"""Return a ``tabular`` for ``\input``; the note becomes a comment.
 
     ``bold`` has the row and the column of each bold cell.
     """
+    formulas = {x for text in legends for x in _FORMULA.findall(" ".join(text.split()))}
+
+    def typeset(cell: str, has_numbers: bool = False) -> str:
+        texts = []
+        for part in _FORMULA.split(" ".join(cell.split())):
+            text = _escape_latex(part)
+            if part in formulas:
+                texts.append(re.sub(r"(?<!\\)[%&#]", r"\\\g<0>", part))
+            else:
+                texts.append(_typeset_numbers(text) if has_numbers else text)
+        return "".join(texts)
 
     def line(cells: Sequence[str], row: int | None = None) -> str:
-        name, *others = map(_escape_latex, cells)
+        name = typeset(cells[0])
         if name.endswith(best := _escape_latex("*")) and cells[0].endswith(" *"):
             name = name.removesuffix(f" {best}") + "$^*$"
-        if row is not None:
-            others = [*map(_typeset_numbers, others)]
+        others = [typeset(cell, row is not None) for cell in cells[1:]]
         texts = (
             rf"\textbf{{\boldmath {text}}}" if (row, column) in bold else text
             for column, text in enumerate([name, *others])
@@ -160,7 +178,7 @@ def _escape_latex(text: str) -> str:
             return f"$\\{_MATH[character]}$"
         return _LATEX.get(character, character)
 
-    return re.sub("-(?=-)", "-{}", "".join(map(escape, " ".join(text.split()))))
+    return re.sub("-(?=-)", "-{}", "".join(map(escape, re.sub(r"\s+", " ", text))))
 
 
 def as_markdown(
@@ -199,6 +217,7 @@ def as_csv(records: Sequence[Mapping[str, Any]]) -> str:
 
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(map(cell, records[0]))
-    writer.writerows(map(cell, record.values()) for record in records)
+    headers = sorted(records[0], key=lambda header: isinstance(header, Appended))
+    writer.writerow(map(cell, headers))
+    writer.writerows(map(cell, map(record.get, headers)) for record in records)
     return text.getvalue()

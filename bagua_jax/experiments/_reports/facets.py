@@ -7,8 +7,8 @@ from typing import Any
 
 from bagua_jax.experiments._reports import colors, effects, figures
 from bagua_jax.experiments._reports.grid import ALGORITHM, is_within
-from bagua_jax.experiments._reports.layout import Layout, parts_of
-from bagua_jax.experiments._reports.standings import Standings
+from bagua_jax.experiments._reports.layout import Layout
+from bagua_jax.experiments._reports.standings import Parts, Standings
 from bagua_jax.experiments.config.messages import ConfigError
 
 _MOST_PANELS = 12
@@ -22,10 +22,12 @@ class Facet:
     Attributes:
         lines: the line of each of its settings.
         colors: of the lines of all panels.
+        details: of the lines for which they are the same in all panels.
     """
 
     lines: Mapping[str, str]
     colors: Mapping[str, str]
+    details: Mapping[str, str]
 
 
 class Facets:
@@ -34,32 +36,45 @@ class Facets:
     Args:
         table: standings that show the field.
         field: a column of their grid, or ``ALGORITHM``.
-        lines: the line of each drawn setting, as a single panel would name it.
+        parts: the line of each drawn setting, as a single panel would name it.
+        details: gives the details of a panel's lines, from the line of each setting.
 
     Raises:
         ConfigError: if the field has too many values.
     """
 
-    def __init__(self, table: Standings, field: str, lines: Mapping[str, str]):
+    def __init__(
+        self,
+        table: Standings,
+        field: str,
+        parts: Mapping[str, Parts],
+        details: Callable[[Mapping[str, str]], Mapping[str, str]],
+    ):
         labels = table.grid.labels
         if field == ALGORITHM:
-            titles = {name: labels[name] for name in lines}
-            lines = {k: x.removeprefix(f"{labels[k]}, ") for k, x in lines.items()}
+            titles = {name: labels[name] for name in parts}
+            parts = {name: x[1:] or x for name, x in parts.items()}
         else:
             titles = effects.titles_of(table, field)
             others = effects.lines_of(table, field)
-            lines = {  # a contender's name spells its condition in another way
-                k: others[k] if x == table.contenders[k] else _common(x, others[k])
-                for k, x in lines.items()
+            parts = {  # a contender's name spells its condition in another way
+                k: others[k] if x == table.parts(k) else _common(x, others[k])
+                for k, x in parts.items()
             }
+        lines = {name: ", ".join(x) for name, x in parts.items()}
         owners = {line: labels[name] for name, line in lines.items()}
         color = colors.of_lines(owners, table.runs)
-        self.panels = {
-            title: Facet(
-                {k: x for k, x in lines.items() if titles.get(k, title) == title}, color
-            )
+        members = {
+            title: {k: x for k, x in lines.items() if titles.get(k, title) == title}
             for title in titles.values()
         }
+        self._details = {title: details(x) for title, x in members.items()}
+        shared = {}
+        for line in owners:
+            texts = {x[line] for x in self._details.values() if line in x}
+            if len(texts) == 1:
+                shared[line] = texts.pop()
+        self.panels = {title: Facet(x, color, shared) for title, x in members.items()}
         self._has_one_scale = not is_within(field, "task")
         if len(self.panels) > _MOST_PANELS:
             raise ConfigError(
@@ -74,22 +89,38 @@ class Facets:
         width: float,
         layout: Layout,
         bars: int = 0,
-    ) -> None:
+    ) -> Any:
         """Write the figure; ``plot`` fills a panel, which is ``width`` inches wide."""
         with figures.paper_panels(path, width, len(self.panels), bars) as panels:
             for panel, (title, facet) in zip(panels, self.panels.items(), strict=True):
                 plot(panel, facet)
+                if not bars:
+                    self._add_details(panel, title, layout)
                 # A note on smoothing stands at the right.
                 note = panel.get_title("right")
                 name = layout.renamed(title, figures.plain_text)
                 panel.set_title(f"{name}\n" if note else name, fontsize=8, pad=3)
             if self._has_one_scale:
                 _share_limits(panels, "x" if bars else "y", layout)
+        return panels[0].figure
+
+    def _add_details(self, panel: Any, title: str, layout: Layout) -> None:
+        """Give a panel a legend of the tuned values that other panels do not share."""
+        from matplotlib.lines import Line2D
+
+        facet = self.panels[title]
+        handles = [
+            Line2D([], [], color=facet.colors[line], label=name)
+            for line, text in self._details[title].items()
+            if line not in facet.details
+            and (name := layout.renamed(text, figures.plain_text))
+        ]
+        if handles:
+            panel.legend(handles=handles, fontsize=6, handlelength=1)
 
 
-def _common(first: str, second: str) -> str:
-    """Return the parts that two names share."""
-    return ", ".join(part for part in parts_of(first) if part in parts_of(second))
+def _common(first: Parts, second: Parts) -> Parts:
+    return tuple(part for part in first if part in second)
 
 
 def _share_limits(panels: list[Any], axis: str, layout: Layout) -> None:

@@ -3,6 +3,7 @@
 import functools
 import math
 import re
+import statistics
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -53,6 +54,7 @@ class Grid:
     """
 
     def __init__(self, groups: Mapping[str, Sequence[Finished]]):
+        self._groups = groups
         self._runs = {name: runs[0] for name, runs in groups.items()}
         self.labels = {name: run.label for name, run in self._runs.items()}
         self._by_label = seeds.by_value(self.labels)
@@ -82,10 +84,12 @@ class Grid:
         for name, run in self._runs.items():
             numbers = (run.summary.get("formulas") or {}) | numbers
             rows[name] = {k: numbers.get(x, x) for k, x in self._written[name].items()}
-            counts = traffic.sent(run), traffic.link_bits(run, "uplink")
-            for field, count in zip(TRAFFIC, counts, strict=True):
-                if count:
-                    rows[name][field] = count["steady"]
+            if sent := traffic.sent(run):
+                rows[name]["bytes_per_step"] = sent["steady"]
+            # What a method records may differ by seed.
+            links = [traffic.link_bits(x, "uplink") for x in self._groups[name]]
+            if bits := [link["steady"] for link in links if link]:
+                rows[name]["uplink_per_step"] = statistics.mean(bits)
         return rows
 
     @functools.cached_property
@@ -109,6 +113,10 @@ class Grid:
     def value(self, name: str, field: str) -> Value | None:
         """Return a field of a setting; ``None`` if it has no such field."""
         return self._rows[name].get(field)
+
+    def as_given(self, name: str, field: str) -> Any:
+        """Return a field as its config has it, in which 1 and 1.0 may differ."""
+        return self._runs[name].settings.get(field)
 
     def formula(self, name: str, field: str) -> str:
         """Return the formula that gave a value, such as ``1/L``; empty if none did."""

@@ -1,6 +1,7 @@
 """Draw results against two fields, with a map for each algorithm."""
 
 import math
+import textwrap
 from pathlib import Path
 from typing import Any
 
@@ -36,8 +37,8 @@ class HeatMaps:
         self._maps: dict[str, list[str]] = {}
         for name in across.points.dropna(subset=[across.field, field]).index:
             # Each line lacks one of the two fields, so the common parts lack both.
-            first, second = (x.points.at[name, "line"] for x in (across, self._up))
-            common = (x for x in first.split(", ") if x in second.split(", "))
+            first, second = (x.points.at[name, "parts"] for x in (across, self._up))
+            common = (x for x in first if x in second)
             self._maps.setdefault(", ".join(common), []).append(name)
         most = max(len(across.ticks), len(self._up.ticks))
         if not self._maps or field == across.field or most > _MOST_VALUES:
@@ -46,7 +47,7 @@ class HeatMaps:
                 f"most {_MOST_VALUES} values; got {across.field} and {field}. Name one."
             )
 
-    def draw(self, path: Path, width: float, layout: Layout) -> None:
+    def draw(self, path: Path, width: float, layout: Layout) -> Any:
         """Write the maps; ``yscale`` and ``ylim`` of the layout are for the colors."""
         from matplotlib import colors
 
@@ -57,7 +58,10 @@ class HeatMaps:
         is_log = low > 0 and (is_steep or layout.yscale == "log")
         norm = (colors.LogNorm if is_log else colors.Normalize)(low, high)
         count = len(self._maps)
-        height = _MARGIN_INCHES + _ROW_INCHES * max(3, len(self._up.ticks))
+        details = max(len(self._across.table.details[name]) for name in names)
+        height = _MARGIN_INCHES + (_ROW_INCHES + 0.11 * details) * max(
+            3, len(self._up.ticks)
+        )
         with figures.styled(figures.ON_PAPER, {"axes.grid": False}):
             size = width, count * height
             figure, panels = figures.subplots(count, squeeze=False, figsize=size)
@@ -66,6 +70,7 @@ class HeatMaps:
                 self._label(panel, title, layout)
             path.parent.mkdir(parents=True, exist_ok=True)
             figure.savefig(path, bbox_inches="tight")
+        return figure
 
     def _fill(self, panel: Any, names: list[str], norm: Any) -> None:
         """Color each cell, the better the brighter, and write its mean into it."""
@@ -76,7 +81,9 @@ class HeatMaps:
             mean, fault = across.points.loc[name, ["mean", "fault"]]
             means[y, x] = mean
             is_dark = not fault and bool(norm(mean) > 0.5) == self._is_less_better
-            text = fault.replace(" ", "\n") or effect_tables.short_text(across, mean)
+            text = textwrap.fill(fault, 10) or effect_tables.short_text(across, mean)
+            details = map(figures.plain_text, across.table.details[name].values())
+            text = "\n".join([text, *details])
             color = "white" if is_dark else "black"
             panel.text(x, y, text, ha="center", va="center", color=color, fontsize=6.5)
         palette = "viridis_r" if self._is_less_better else "viridis"

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from bagua_jax.experiments._reports import percent, ranking, seeds, traffic
+from bagua_jax.experiments._reports import percent, seeds, traffic
 from bagua_jax.experiments._reports.curves import words
 from bagua_jax.experiments._reports.standings import Standings
 
@@ -22,37 +22,38 @@ def sentences(
     valid = table.valid
     if not valid:
         return ["No run ended with finite numbers."]
-    top = table.rank(valid)
+    best = table.best_of(valid)
+    unranked = table.unranked(valid)
     metric = words(table.metric)
-    if not top.best:
+    if not best:
         return [f"No run ended with a {metric}."]
     ends = {name: _value(table, table.result(name)[0]) for name in valid}
-    warnings = [f"{_inline(name)} {rose[name]}." for name in valid if rose[name]]
-    runs = table.groups[top.best]
+    warnings = [f"{_inline(table, name)} {rose[name]}." for name in valid if rose[name]]
+    runs = table.groups[best]
     if len(table.settings) == 1:
         settings = runs[0].settings
         place = "simulated workers" if settings["where"] == "simulate" else "workers"
         count = settings.get("workers", 1)
-        return [f"On {count} {place}: {metric} {ends[top.best]}.", *warnings]
-    winners = [top.best]
+        return [f"On {count} {place}: {metric} {ends[best]}.", *warnings]
+    winners = [best]
     mean = f" (mean of {len(runs)} seeds)"
     if len(runs) == 1:
-        winners = [name for name in valid if ends[name] == ends[top.best]]
+        winners = [name for name in valid if ends[name] == ends[best]]
         mean = ""
     lines = [
-        f"Of {len(table.settings)} settings, {_listed(winners)} ended with the best "
-        f"{metric}, {ends[top.best]}{mean}."
+        f"Of {len(table.settings)} settings, {_listed(table, winners)} ended with "
+        f"the best {metric}, {ends[best]}{mean}."
     ]
-    if len(runs) > 1 and (gaps := ranking.from_best(table.finals(valid), top)):
+    if len(runs) > 1 and (gaps := table.behind_best(valid)):
         name, gap = min(gaps.items(), key=lambda pair: abs(pair[1].mean))
         unit = " points" if table.factor else ""
         size = gap.text(table.metric, table.factor or 1)
         verdict = f"differs by {size}{unit} (95 % interval, seed by seed)"
         verdict = "ended the same" if gap.is_same else verdict
-        lines.append(f"The next, {_inline(name)}, {verdict}.")
-    if top.unranked:
-        lines.append(f"Not ranked, with only one seed: {_listed(top.unranked)}.")
-    ranked = table.only({*valid} - {*top.unranked})
+        lines.append(f"The next, {_inline(table, name)}, {verdict}.")
+    if unranked:
+        lines.append(f"Not ranked, with only one seed: {_listed(table, unranked)}.")
+    ranked = table.only({*valid} - {*unranked})
     return [*lines, *warnings, *_costs(ranked, networks or {})]
 
 
@@ -63,7 +64,7 @@ def _costs(table: Standings, networks: Mapping[str, str]) -> list[str]:
         return []
     lines = []
     if behind := [name for name in table.settings if name not in leaders.settings]:
-        lines.append(f"Too far behind to compare costs: {_listed(behind)}.")
+        lines.append(f"Too far behind to compare costs: {_listed(table, behind)}.")
     needed = [leaders.result(name, "steps")[0] for name in leaders.settings]
     if len(needed) < 2 or not all(needed):
         return lines
@@ -87,33 +88,30 @@ def _cheapest(table: Standings, axis: str) -> str:
     results = {name: table.result(name, axis) for name in table.settings}
     if any(fault for _, _, fault in results.values()):
         return ""
-    least, _, _ = results[table.cheapest(results, axis)]
-    return _listed(name for name, (mean, _, _) in results.items() if mean == least)
+    least, _, _ = results[table.best_of(results, table.column(axis))]
+    return _listed(
+        table, [name for name, (mean, _, _) in results.items() if mean == least]
+    )
 
 
 def _value(table: Standings, value: float) -> str:
     return percent.text(value, table.factor, " %")
 
 
-def _inline(name: str) -> str:
-    """Name a setting inside a sentence.
-
-    >>> _inline("a, rate 0.1"), _inline("ef21, topk(0.1), rate 1")
-    ('a (rate 0.1)', 'ef21 with topk(0.1), rate 1')
-    """
-    label, _, settings = name.partition(", ")
+def _inline(table: Standings, name: str) -> str:
+    """Name a setting inside a sentence, as in ``bytegrad (rate 0.1)``."""
+    label = table.grid.labels[name]
+    settings = name.removeprefix(f"{label}, ")
+    if settings == name:
+        return name
     if "(" in settings:
         return f"{label} with {settings}"
-    return f"{label} ({settings})" if settings else label
+    return f"{label} ({settings})"
 
 
-def _listed(names: Iterable[str]) -> str:
-    """List the first few settings in a sentence.
-
-    >>> _listed(["a, rate 0.1", "b", "c", "d"])
-    'a (rate 0.1), b and 2 others'
-    """
-    shown = [*map(_inline, names)]
+def _listed(table: Standings, names: Iterable[str]) -> str:
+    """List the first few settings in a sentence."""
+    shown = [_inline(table, name) for name in names]
     return _joined(
         shown if len(shown) < 4 else [*shown[:2], f"{len(shown) - 2} others"]
     )

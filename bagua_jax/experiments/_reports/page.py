@@ -30,7 +30,7 @@ from bagua_jax.experiments._reports import (
     rounds,
     traffic,
 )
-from bagua_jax.experiments._reports.clock import USUAL_NETWORKS, Clock
+from bagua_jax.experiments._reports.clock import USUAL_NETWORKS, Clock, all_reduce_note
 from bagua_jax.experiments._reports.curves import (
     cumulative,
     ended_above,
@@ -100,11 +100,14 @@ def write(
         tuned = table.with_subjects()
         color = colors.of_settings(groups)
         tuned_color = colors.of_settings(table.only(tuned.best).groups)
+        work = costs.work_of(table.settings.values())
+        common["work note"] = work.note
         for name, of_seeds in replicas.items():
             of_seeds[0]["means"] = page_curves.of_setting(of_seeds)
             for run in of_seeds:
                 run |= common | {
                     "best": name in table.best,
+                    "work": work.factors.get(name, 1),
                     "color": _look(color[name]),
                 }
                 run["tuned"] = _look(tuned_color[name]) if name in tuned.best else None
@@ -124,6 +127,9 @@ def write(
         "title": html.escape(experiments_of(runs)),
         **{x: rounds.worded(x, runs) for x in ("step", "steps", "optimizer steps")},
         "links": parts["links"] and f"<h2>Uplink and downlink</h2>{parts['links']}",
+        "all-reduce": html.escape(
+            all_reduce_note([between, *USUAL_NETWORKS], [x.run for x in runs])
+        ),
         "claims": _claims_table(runs),
         "data": _in_script(shown),
         "effects": _in_script(swept),
@@ -300,7 +306,9 @@ def _effect_data(effect: effects.Effect, task: str) -> dict[str, Any]:
     """Return the effect of a swept field for the page's script."""
     points = effect.points.assign(tick=effect.points["x"].map(effect.ticks.get))
     points = points.reindex(columns=["line", "x", "tick", "mean", "error", "fault"])
-    points = points.assign(setting=points.index).astype(object)
+    names = {line: effects.named(line, x) for line, x in effect.details.items()}
+    lines = points["line"].map(names.get)
+    points = points.assign(setting=points.index, line=lines).astype(object)
     color = colors.of_lines(effect.labels, effect.table.runs)
     return {
         "task": task,
@@ -309,7 +317,7 @@ def _effect_data(effect: effects.Effect, task: str) -> dict[str, Any]:
         "scale": effect.scale,
         "ordered": effect.is_ordered,
         "ticks": [*effect.ticks.items()],
-        "lines": [[line, _look(color[line])] for line in effect.lines],
+        "lines": [[names[line], _look(color[line])] for line in effect.lines],
         "points": points.where(points.notna(), None).to_dict("records"),
         "notes": effect_tables.notes(effect),
     }
@@ -322,15 +330,18 @@ def _opening(table: Standings, between: str) -> str:
     text = ""
     for line in sameness.cautions(table.runs):
         text += f"<p><strong>Warning:</strong> {html.escape(line)}</p>"
-    rose = {
+    tuned = table.with_subjects()
+    rose = {  # a rate that has lost needs no advice
         name: next(filter(None, map(ended_above, runs)), "")
+        if name in tuned.best
+        else ""
         for name, runs in table.groups.items()
     }
     networks = {between: "predicted"} if between else {}
     for condition, names in table.contests.items():
         lines = opening.sentences(table.only(names), rose, networks)
         text += _html_paragraph([f"With {condition}:", *lines] if condition else lines)
-    notes = table.with_subjects().edges()
+    notes = tuned.edges()
     if len(table.settings) > 1 and not direction.is_obvious(table.metric):
         rule = f"Ranked by {words(table.metric)}; {direction.said(table.metric)}."
         notes.insert(0, rule)
@@ -357,10 +368,11 @@ def _from_data(data: Mapping[str, Any]) -> costs.Aligned:
     points = zip(judged["step"], judged["metrics"].get(lead, ()), strict=False)
     records = [{"step": step, lead: x} for step, x in points if x is not None]
     where = "simulate" if data["simulated"] else "devices"
+    label, _, _ = data["name"].partition(", ")  # this released form has no label
     runs = []
     for seed, final in (data.get("finals") or {0: data["summary"].get(lead)}).items():
         settings = {"seed": seed, "where": where, "workers": data["workers"]}
-        numbers = data["summary"] | {"label": data["name"], lead: final}
+        numbers = data["summary"] | {"label": label, lead: final}
         runs.append(Finished(Path(), settings, numbers, records, [], None))  # type: ignore[arg-type]
     counts = data.get("networks", {}) | {"bytes": data.get("sent")}
     if data.get("server"):

@@ -5,6 +5,8 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
+import numpy as np
+
 from bagua_jax.experiments._reports import direction, percent
 from bagua_jax.experiments._reports.seeds import over_seeds
 from bagua_jax.experiments.runs.finished import Finished
@@ -118,19 +120,45 @@ def is_tie(first: Mapping[int, float], second: Mapping[int, float]) -> bool:
     return found.is_same or abs(found.mean) <= found.margin
 
 
-def from_best(
-    finals: Mapping[str, Mapping[int, float]], top: Ranking
-) -> dict[str, Difference]:
-    """Return the difference of each ranked setting from the best, which is left out."""
-    return {
-        name: difference(own, finals[top.best])
-        for name, own in finals.items()
-        if own and top.best and name != top.best and name not in top.unranked
-    }
+def of_seeds(values: np.ndarray) -> dict[int, float]:
+    """Return a point's ``by_seed`` in the form that :func:`difference` takes."""
+    return {k: x for k, x in enumerate(values.tolist()) if not math.isnan(x)}
+
+
+def are_ranked(merits: np.ndarray) -> np.ndarray:
+    """Return which rows of [settings, seeds] compete: means, or else single runs."""
+    counts = (~np.isnan(merits)).sum(1)
+    return counts > (counts.max(initial=0) > 1)
+
+
+def order(merits: np.ndarray) -> list[int]:
+    """Sort the rows that compete, the best first, by at least two shared seeds or all.
+
+    Args:
+        merits: [settings, seeds]. Higher is better, and a missing value is NaN.
+    """
+    return _by_means(merits, np.flatnonzero(are_ranked(merits)).tolist(), shared=2)
+
+
+def tuned(merits: np.ndarray) -> list[int]:
+    """Return the best row of one algorithm's settings; empty if none has values.
+
+    People often give further seeds to one setting only. A single run therefore
+    replaces the best mean if it is better with the same seed.
+    """
+    singles = np.flatnonzero((~np.isnan(merits)).sum(1) == 1).tolist()
+    return _by_means(merits, [*order(merits)[:1], *singles], shared=1)[:1]
+
+
+def _by_means(merits: np.ndarray, rows: list[int], shared: int) -> list[int]:
+    is_known = ~np.isnan(merits)
+    if (is_common := is_known[rows].all(0)).sum() >= shared:
+        is_known &= is_common
+    return sorted(rows, key=lambda row: -fmean(merits[row, is_known[row]]))
 
 
 def rank(finals: Mapping[str, Mapping[int, float]], metric: str) -> Ranking:
-    """Rank settings by their mean; use only shared seeds if at least two exist.
+    """Rank settings as :func:`order` does; a released name.
 
     Args:
         finals: the result of :func:`by_seed` for each setting of one task.
@@ -140,20 +168,14 @@ def rank(finals: Mapping[str, Mapping[int, float]], metric: str) -> Ranking:
         >>> rank({"a": {0: 2, 1: 4}, "b": {0: 3, 1: 3.5}, "lucky": {0: 1}}, "loss")
         Ranking(best='a', ties=['b'], unranked=['lucky'])
     """
-    valid = {name: own for name, own in finals.items() if own}
-    ranked = {name: own for name, own in valid.items() if len(own) > 1} or valid
-    if not ranked:
+    names = [name for name in finals if finals[name]]
+    if not names:
         return Ranking("", [], [])
-    common = set.intersection(*map(set, ranked.values()))
-    means = {
-        name: fmean(own[seed] for seed in (common if len(common) > 1 else own))
-        for name, own in ranked.items()
-    }
-    best, *others = sorted(
-        means, key=means.__getitem__, reverse=direction.sign(metric) > 0
-    )
-    ties = [name for name in others if is_tie(ranked[best], ranked[name])]
-    return Ranking(best, ties, [name for name in valid if name not in ranked])
+    seeds = {seed for name in names for seed in finals[name]}
+    values = np.array([[finals[x].get(k, math.nan) for k in seeds] for x in names])
+    best, *others = (names[row] for row in order(direction.sign(metric) * values))
+    ties = [name for name in others if is_tie(finals[best], finals[name])]
+    return Ranking(best, ties, [x for x in names if x not in (best, *others)])
 
 
 def are_all_same(finals: Sequence[Mapping[int, float]]) -> bool:

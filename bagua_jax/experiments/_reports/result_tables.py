@@ -2,13 +2,22 @@
 
 import dataclasses
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from rich.text import Text
 
-from bagua_jax.experiments._reports import costs, percent, ranking, seeds, traffic
+from bagua_jax.experiments._reports import (
+    baselines,
+    costs,
+    percent,
+    ranking,
+    seeds,
+    traffic,
+)
 from bagua_jax.experiments._reports.curves import words
+from bagua_jax.experiments._reports.export import Appended
+from bagua_jax.experiments._reports.pipeline import PARTLY
 from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments._reports.terminal import Table, human_bytes
 from bagua_jax.experiments.runs.finished import Finished
@@ -63,9 +72,10 @@ def few_evaluations(runs: Sequence[Finished]) -> list[str]:
     return []
 
 
-def errors_note(table: Standings) -> str:
-    """Explain the errors."""
-    return f"± is the {table.error_name} over seeds."
+def errors_note(table: Standings, seeds: int = 0) -> str:
+    """Explain the errors; ``seeds`` is their number, if no column has it."""
+    count = f"{seeds} " if seeds else ""
+    return f"± is the {table.question.error_name} over {count}seeds."
 
 
 def ranking_notes(table: Standings, by: str = "") -> list[str]:
@@ -78,7 +88,7 @@ def ranking_notes(table: Standings, by: str = "") -> list[str]:
     notes.append(f"*: the best final {metric_name(table.metric)}{among(table)}.")
     if table.differences:
         notes.append(ranking.INTERVAL)
-    if any(top.unranked for top in table.rankings.values()):
+    if any(map(table.unranked, table.contests_of_means)):
         notes.append("Single runs are not ranked against means.")
     return notes
 
@@ -87,11 +97,15 @@ def tuning_note(table: Standings) -> str:
     """Say which fields were tuned, and how; empty if none was."""
     if not table.tuned:
         return ""
-    goal = f"final {words(table.tuned_by or table.metric)}"
-    if table.until is not None:
-        goal = f"{costs.headers(table.runs)[table.cost]} to the target"
+    goal = f"final {words(table.question.tuned_by or table.metric)}"
+    if table.question.is_tuned_by_cost:
+        goal = f"{costs.headers(table.runs)[table.question.cost]} to the target"
     fields = " and ".join(map(table.grid.title, table.tuned))
-    return f"Each has its best {fields}, by {goal}."
+    note = f"Each has its best {fields}, by {goal}."
+    counts = ({len(table.groups[x]) for x in names} for names in table.rivals.values())
+    if any(len(of_rivals) > 1 for of_rivals in counts):
+        note += " Settings with unequal seeds are compared on the shared ones, if any."
+    return note
 
 
 def of_costs(
@@ -100,6 +114,7 @@ def of_costs(
     by: str = "",
     errors: bool = True,
     gains: bool = False,
+    rename: Callable[[str], str] = str,
 ) -> Sheet:
     """Tabulate the final metric of each setting, and its cost to reach the target.
 
@@ -110,13 +125,14 @@ def of_costs(
         errors: whether to show standard errors of the costs, too, which doubles the
             width of their columns.
         gains: whether to add each row's gain over the baseline.
+        rename: gives the name of a row.
     """
     names = [*table.settings]
     headers = _cost_headers(table)
     axes = _known(table, against)
     winners = table.winners(by)
     columns: dict[str, Sequence[str | Text]] = {
-        "run": [Text(f"{x} *" if x in winners else x, "bold") for x in names]
+        "run": [Text(rename(x) + " *" * (x in winners), "bold") for x in names]
     }
     if table.has_seeds:
         columns["seeds"] = [str(len(runs)) for runs in table.groups.values()]
@@ -124,21 +140,32 @@ def of_costs(
     columns[final] = [final_cell(table, name) for name in names]
     if table.differences and not by:
         columns[ranking.DIFFERENCE] = [difference_cell(table, name) for name in names]
-    for axis in axes:
-        spent = (table.spent(name, axis) for name in names)
-        columns[headers[axis]] = [
-            cost_text(axis, mean, error if errors else math.nan)
-            for mean, error in spent
-        ]
-    notes = [*_target_notes(table, axes), *ranking_notes(table, by)]
-    if gains:
-        labels = [table.grid.labels[name] for name in names]
-        if 1 < labels.count(table.baseline) < len(labels):
-            notes.append(f"Gains are over the cheapest {table.baseline}{among(table)}.")
-        columns[_gain_header(table)] = [gain_text(table.gain(name)) for name in names]
     optional = [headers["epochs"], headers["seconds"], "steps", "seeds"]
     if {"predicted", *traffic.LINKS} & {*axes}:
         optional.append(headers["bytes"])
+    for axis in axes:
+        cells = []
+        for name in names:
+            mean, error, fault, _ = table.pipeline.point(name, table.spent(axis))
+            if axis == axes[0] and fault.startswith(PARTLY):
+                cells.append(fault)
+                optional = [x for x in optional if x != headers[axis]]
+            else:
+                cells.append(cost_text(axis, mean, error if errors else math.nan))
+        columns[headers[axis]] = cells
+    notes = [*_target_notes(table, axes), *ranking_notes(table, by)]
+    if gains:
+        baseline = baselines.of_rows(table)
+        if len(baseline.settings) > 1 and not table.has_one_label:
+            notes.append(
+                f"Gains are over the cheapest {baseline.full_name}{among(table)}."
+            )
+        elif baseline.details:
+            notes.append(f"Gains are over {baseline.full_name}.")
+        points = baselines.of_settings(table)[["gain", "gain_error"]].to_numpy()
+        columns[_gain_header(table, rename)] = [
+            gain_text(gain, error if errors else math.nan) for gain, error in points
+        ]
     rows = zip(*columns.values(), strict=True)
     return Sheet(
         Table([*columns], rows, optional=[*optional, ranking.DIFFERENCE]),
@@ -147,21 +174,19 @@ def of_costs(
 
 
 def _cost_headers(table: Standings) -> dict[str, str]:
-    form = "total {}" if table.has_totals else "{}"
-    if table.per:
-        form = "{} per " + table.per.removesuffix("s")
+    form = "total {}" if table.question.has_totals else "{}"
+    if table.question.per:
+        form = "{} per " + table.question.per.removesuffix("s")
     return {axis: form.format(name) for axis, name in costs.headers(table.runs).items()}
 
 
-def _gain_header(table: Standings) -> str:
-    baseline = "the first row" if table.has_one_label else table.baseline
-    baseline = table.stated_reference or baseline
-    return f"gain in {table.cost} over {baseline}"
+def _gain_header(table: Standings, rename: Callable[[str], str] = str) -> str:
+    return f"gain in {table.question.cost} over {rename(baselines.of_rows(table).name)}"
 
 
 def target_line(table: Standings) -> str:
     """State a target that the user has not chosen; empty if there is none."""
-    if table.until is not None or table.has_totals or table.tuned_by:
+    if table.question.has_span or not table.question.is_goal:
         return ""
     if math.isnan(table.target):
         return ""
@@ -171,7 +196,7 @@ def target_line(table: Standings) -> str:
 
 def _known(table: Standings, against: Collection[str]) -> list[str]:
     known = costs.known_axes([*table.settings.values()])
-    return [axis for axis in known if axis in against and axis != table.per]
+    return [axis for axis in known if axis in against and axis != table.question.per]
 
 
 def cost_records(
@@ -182,26 +207,31 @@ def cost_records(
     headers = _cost_headers(table)
     winners = table.winners(by)
     differences = {} if by else table.differences
+    points = baselines.of_settings(table).to_dict("index") if gains else {}
+    gain_header = _gain_header(table) if gains else ""
+    reached = table.pipeline.counts["reached"].to_dict()
     records = []
     for name in table.settings:
         record = _final_record(table, name)
         for axis in axes:
-            spent = table.spent(name, axis)
-            span = "" if table.has_totals else " to target"
+            spent = table.pipeline.point(name, table.spent(axis))[:2]
+            span = "" if table.question.has_totals else " to target"
             record |= with_error(table, headers[axis] + span, *spent)
         mean, margin, _ = differences.get(name, (math.nan, math.nan, False))
-        record["target"] = math.nan if table.has_totals else table.target
+        record["target"] = math.nan if table.question.has_totals else table.target
         record["best"] = name in winners
         record[ranking.DIFFERENCE] = mean
         record |= {"low": mean - margin, "high": mean + margin}
         if gains:
-            record[_gain_header(table)] = table.gain(name)
+            record |= gain_record(table, gain_header, points[name])
+        if table.question.until is not None:
+            record[Appended("seeds that reach the target")] = reached[name]
         records.append(record | field_record(table, name))
     return records
 
 
 def _target_notes(table: Standings, axes: Collection[str]) -> list[str]:
-    if not axes or table.has_totals:
+    if not axes or table.question.has_totals:
         return []
     if math.isnan(table.target):
         return ["No run ended with finite numbers."]
@@ -236,10 +266,10 @@ def doubts_about_target(table: Standings) -> list[str]:
     return doubts
 
 
-def of_finals(table: Standings) -> Sheet:
+def of_finals(table: Standings, rename: Callable[[str], str] = str) -> Sheet:
     """Tabulate a number that is no goal, without a target or a ranking."""
     rows = [
-        [Text(name, "bold"), str(len(runs)), final_cell(table, name)]
+        [Text(rename(name), "bold"), str(len(runs)), final_cell(table, name)]
         for name, runs in table.groups.items()
     ]
     headers = ["run", "seeds", f"final {table.metric.removeprefix('eval/')}"]
@@ -272,12 +302,28 @@ def with_error(
     table: Standings, name: str, mean: float, error: float
 ) -> dict[str, float]:
     """Return the two columns of a mean in a CSV file."""
-    return {name: mean, f"{table.error_name} of {name}": error}
+    return {name: mean, f"{table.question.error_name} of {name}": error}
 
 
-def gain_text(gain: float) -> str:
-    """Format a factor with three digits."""
-    return f"{seeds.written(float(f'{gain:.3g}'))}x" if math.isfinite(gain) else "-"
+def gain_record(
+    table: Standings, name: str, point: Mapping[Any, Any]
+) -> dict[str, Any]:
+    """Return the columns of a gain in a CSV file."""
+    return {
+        name: point["gain"],
+        Appended(f"{table.question.error_name} of {name}"): point["gain_error"],
+        Appended(f"baseline of {name}"): point["baseline"],
+    }
+
+
+def gain_text(gain: float, error: float = math.nan) -> str:
+    """Format a factor with three digits, and its error with two."""
+    if not math.isfinite(gain):
+        return "-"
+    text = f"{seeds.written(float(f'{gain:.3g}'))}x"
+    if error > 1e-4 * gain:
+        text += f" ± {seeds.written(float(f'{error:.2g}'))}"
+    return text
 
 
 def cost_text(axis: str, mean: float, error: float = math.nan) -> str:

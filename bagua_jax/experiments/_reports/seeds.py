@@ -138,16 +138,12 @@ def conditions(groups: Mapping[str, Sequence[Finished]]) -> dict[str, dict[str, 
     It has the fields that define the problem and vary for some label, and always a
     partition or cohort that differs. It is empty if there is one problem.
     """
-    runs = {
-        k: x[0] for k, x in groups.items() if x[0].settings.get("where") != FROM_FILE
-    }
-    fields, by_label = {}, {}
-    for name, run in runs.items():
-        own = {k: v for k, v in run.settings.items() if k.split(".")[0] not in _TUNED}
-        if own.get("rounds"):  # steps follow from local_steps
-            own.pop("steps", None)
-        fields[name] = own
-        by_label.setdefault(run.label, []).append(own)
+    runs = {name: of_seeds[0] for name, of_seeds in groups.items()}
+    fields = _problems(runs)
+    by_label = {}
+    for name, problem in fields.items():
+        by_label.setdefault(runs[name].label, []).append(problem)
+    runs = {k: x for k, x in runs.items() if x.settings.get("where") != FROM_FILE}
     if _steps_follow_batches(runs, fields):
         for name, epochs in _common_epochs(runs).items():
             fields[name].pop("steps", None)
@@ -157,6 +153,38 @@ def conditions(groups: Mapping[str, Sequence[Finished]]) -> dict[str, dict[str, 
     return {name: {} for name in groups} | {
         name: {key: own[key] for key in sorted(keys & own.keys())}
         for name, own in fields.items()
+    }
+
+
+def _problems(runs: Mapping[str, Finished]) -> dict[str, dict[str, Any]]:
+    """Return the fields that are not tuned; a curve from a file has none."""
+    problems = {}
+    for name, run in runs.items():
+        if run.settings.get("where") != FROM_FILE:
+            fields = run.settings.items()
+            problems[name] = {k: x for k, x in fields if k.split(".")[0] not in _TUNED}
+            if run.settings.get("rounds"):  # steps follow from local_steps
+                problems[name].pop("steps", None)
+    return problems
+
+
+def unlike_problems(
+    groups: Mapping[str, Sequence[Finished]],
+) -> dict[str, dict[str, Any]]:
+    """Return the fields of each setting's problem that differ between algorithms.
+
+    A length counts only if nothing else differs, because it may follow from that.
+    """
+    problems = _problems({name: runs[0] for name, runs in groups.items()})
+    differing = differences([*problems.values()])
+    keys = set().union(*differing)
+    if keys - {"steps", "rounds"} or any(keys - x.keys() for x in differing):
+        keys -= {"steps", "rounds"}
+    for names in by_value({name: groups[name][0].label for name in problems}).values():
+        keys = keys.difference(*differences([problems[name] for name in names]))
+    return {
+        name: {k: x for k, x in problems.get(name, {}).items() if k in keys}
+        for name in groups
     }
 
 

@@ -6,8 +6,11 @@ from collections.abc import Sequence
 
 from bagua_jax.experiments._reports import seeds
 from bagua_jax.experiments._reports.grid import ALGORITHM, Grid, Value
-from bagua_jax.experiments.config.messages import unknown
+from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.config.messages import ConfigError, unknown
 from bagua_jax.experiments.runs.finished import Finished
+
+_NAME = "algorithm.name"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -28,7 +31,7 @@ class Selection:
 def select(runs: Sequence[Finished], by: Sequence[str]) -> Selection:
     """Apply the words of ``--by`` that have values, such as ``ratio=0.1,0.01``.
 
-    An algorithm that never has the field stays, as a baseline.
+    An algorithm that never has the field, or does not use it, stays as a baseline.
 
     Raises:
         ConfigError: if no run has a field, or a value of it.
@@ -77,22 +80,29 @@ def _with_values(
         if (value := grid.value(name, field)) is not None:
             texts = value, grid.value(name, call), grid.formula(name, field) or value
             spellings[name] = {*map(_normal, texts)}
-    if field == "participation":  # as in a config, 1 is one client, and 1.0 is all
-        counts = {x for known in spellings.values() for x in known if "client" in x}
-        named = {x.partition("client")[0]: x for x in counts}
-        values = [named.get(text, text) for text in values]
+    chosen = []
     for text in values:
-        if not any(_normal(text) in known for known in spellings.values()):
+        exact = [x for x in spellings if str(grid.as_given(x, field)) == text]
+        alike = exact or [x for x in spellings if _normal(text) in spellings[x]]
+        if not alike:
             known = dict.fromkeys(str(grid.value(x, call)) for x in spellings)
             raise unknown(f"--by {word}", text, known, "value")
-    wanted = {*map(_normal, values)}
-    labels = {grid.labels[name] for name in spellings}
-    kept = [
-        name
-        for name in names
-        if wanted & spellings.get(name, set()) or grid.labels[name] not in labels
-    ]
-    return kept, next(x for x in spellings if _normal(values[0]) in spellings[x])
+        meant = {grid.value(name, field) for name in alike}
+        chosen += [name for name in spellings if grid.value(name, field) in meant]
+    users = {grid.as_given(x, _NAME) for x in spellings if not _is_off(grid, x, field)}
+    labels = {grid.labels[x] for x in spellings if grid.as_given(x, _NAME) in users}
+    return [x for x in names if x in chosen or grid.labels[x] not in labels], chosen[0]
+
+
+def _is_off(grid: Grid, name: str, field: str) -> bool:
+    """Return whether an argument has a neutral default, as one local step is."""
+    section, _, argument = field.partition(".")
+    if section != ALGORITHM or (value := grid.value(name, field)) not in (0, 1):
+        return False
+    try:
+        return catalog.parameters(grid.as_given(name, _NAME))[argument].default == value
+    except (ConfigError, KeyError):  # a user's code may be gone
+        return False
 
 
 def _normal(value: Value | None) -> str:

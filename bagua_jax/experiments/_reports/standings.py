@@ -1,4 +1,4 @@
-"""The one table behind all reports: settings, the best ones, targets and costs.
+"""Choose among the points of the pipeline, and name them.
 
 ``sweep``, ``compare`` and the page read their numbers here, and only format them.
 
@@ -10,8 +10,7 @@
 
 import dataclasses
 import functools
-import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -20,22 +19,21 @@ from bagua_jax.experiments._reports import costs, direction, percent, ranking, s
 from bagua_jax.experiments._reports.costs import Aligned
 from bagua_jax.experiments._reports.grid import (
     ALGORITHM,
-    LENGTHS,
     Grid,
-    Value,
     is_within,
 )
-from bagua_jax.experiments.runs import _undefined
+from bagua_jax.experiments._reports.pipeline import FINAL, SCORE, Pipeline, to_target
+from bagua_jax.experiments._reports.question import Question
 from bagua_jax.experiments.runs.finished import Finished
 
 if TYPE_CHECKING:
     import pandas
 
-DIVERGED = "diverged"
-MISSED = "not reached"
-UNKNOWN = "not counted"
 MOST_LINES = 12
 """The number of lines that a figure gets unasked."""
+
+Parts = tuple[str, ...]
+"""The label in a name, and the texts of its fields."""
 
 _BASELINES = seeds.BASELINE, "fedavg"
 _FEW_SETTINGS = 8  # all of them are drawn
@@ -47,38 +45,28 @@ class Standings:
     """The settings of one task, ranked.
 
     Attributes:
-        settings: by name, in the order of the tables.
+        pipeline: their numbers.
         grid: their fields.
-        metric: a name such as ``eval/accuracy``.
-        until: the target that the user has set.
-        cost: the axis whose cost to ``until`` chooses a contender's best setting.
-        by: fields that are shown, and so not tuned.
-        tuned_by: the metric that chooses the best settings, if ``metric`` is no goal.
-        has_totals: whether tables have the costs of whole runs, and no target.
-        per: an axis such as ``epochs``, by which those totals are divided.
-        firsts: the label, or the values of fields, that the user wants gains over.
-        has_deviations: whether errors are standard deviations over seeds, in place of
-            standard errors.
+        question: that of the pipeline, perhaps with further fields that are shown.
     """
 
-    settings: Mapping[str, Aligned]
+    pipeline: Pipeline
     grid: Grid
-    metric: str
-    until: float | None = None
-    cost: str = ""
-    by: tuple[str, ...] = ()
-    tuned_by: str = ""
-    has_totals: bool = False
-    per: str = ""
-    firsts: Mapping[str, Value | None] = dataclasses.field(default_factory=dict)
-    has_deviations: bool = False
+    question: Question
+
+    @classmethod
+    def asked(
+        cls, settings: Mapping[str, Aligned], grid: Grid, question: Question
+    ) -> "Standings":
+        """Make the table; the grid may have further settings."""
+        return cls(Pipeline(settings, question), grid, question)
 
     @classmethod
     def of(cls, aligned: Iterable[Aligned], metric: str, **rules: Any) -> "Standings":
-        """Make the table; ``rules`` are its further attributes."""
+        """Make the table; ``rules`` are further attributes of its question."""
         settings = {setting.name: setting for setting in aligned}
         grid = Grid({name: setting.runs for name, setting in settings.items()})
-        return cls(settings, grid, metric, **rules)
+        return cls.asked(settings, grid, Question(metric, **rules))
 
     @classmethod
     def of_groups(
@@ -91,13 +79,33 @@ class Standings:
     def only(self, names: Collection[str]) -> "Standings":
         """Keep some rows, with all columns."""
         kept = {name: x for name, x in self.settings.items() if name in names}
-        return dataclasses.replace(self, settings=kept)
+        return self if len(kept) == len(self.settings) else self.with_settings(kept)
+
+    def with_settings(self, settings: Mapping[str, Aligned]) -> "Standings":
+        """Ask the same of these settings, which may have another order or clock."""
+        return self.asked(settings, self.grid, self.question)
 
     def showing(self, *fields: str) -> "Standings":
         """Tune each value of further fields separately."""
-        return dataclasses.replace(self, by=(*dict.fromkeys([*self.by, *fields]),))
+        by = (*dict.fromkeys([*self.question.by, *fields]),)
+        question = dataclasses.replace(self.question, by=by)
+        return (
+            self
+            if by == self.question.by
+            else dataclasses.replace(self, question=question)
+        )
 
     # --- rows ---
+
+    @property
+    def settings(self) -> Mapping[str, Aligned]:
+        """The settings by name, in the order of the tables."""
+        return self.pipeline.settings
+
+    @property
+    def metric(self) -> str:
+        """A name such as ``eval/accuracy``."""
+        return self.question.metric
 
     @functools.cached_property
     def groups(self) -> dict[str, list[Finished]]:
@@ -128,85 +136,45 @@ class Standings:
         """The settings without a diverged run."""
         return [name for name in self.settings if not self.has_diverged(name)]
 
-    def result(self, name: str, cost: str = "") -> tuple[float, float, str]:
-        """Return the mean over seeds, its standard error, and why there is none.
+    def column(self, cost: str) -> str:
+        """Return the pipeline's column for a result.
 
         Args:
-            name: a setting.
             cost: an axis, for the cost to ``until`` or else of the whole run; or one of
-                ``costs.PACES``. Without it, the result is the final metric.
+                ``costs.PACES``. If it is empty, the result is the final metric.
         """
-        if self.has_diverged(name):
-            return math.nan, math.nan, DIVERGED
         if not cost:
-            values = [*ranking.by_seed(self.groups[name], self.metric).values()]
-            fault = _undefined.WORD
-        elif cost in costs.PACES:
-            values = costs.pace(self.settings[name], cost)
-            fault = UNKNOWN
-        elif self.until is None:
-            values = costs.total(self.settings[name], cost, self.per)
-            fault = UNKNOWN
-        else:
-            values = self.costs_to_target(name, cost)
-            fault = UNKNOWN if self.reaches_target(name) else MISSED
-        if not values:
-            return math.nan, math.nan, fault
-        return *self._over_seeds(values), ""
+            return FINAL
+        is_pace = cost in (*costs.PACES, *map(costs.of_compute, costs.PACES))
+        return cost if is_pace or self.question.until is None else to_target(cost)
 
-    def _over_seeds(self, values: Sequence[float]) -> tuple[float, float]:
-        mean, error = seeds.over_seeds(values)
-        return mean, error * math.sqrt(len(values)) if self.has_deviations else error
+    def result(self, name: str, cost: str = "") -> tuple[float, float, str]:
+        """Return the mean of a :meth:`column`, its error, and why there is none."""
+        return self.pipeline.point(name, self.column(cost))[:3]
 
-    @property
-    def error_name(self) -> str:
-        """What the errors are."""
-        return "standard deviation" if self.has_deviations else "standard error"
+    def spent(self, axis: str) -> str:
+        """Return the column of a cost in rows, which has a target even unasked."""
+        return axis if self.question.has_totals else to_target(axis)
 
-    def frame(self, cost: str = "") -> "pandas.DataFrame":
-        """Return the grid, with each setting's :meth:`result`, contender and rank."""
+    def frame(self, column: str) -> "pandas.DataFrame":
+        """Return the points of a column, with their fields, contenders and ranks."""
         names = [*self.settings]
-        results = (self.result(name, cost) for name in names)
-        means, errors, faults = zip(*results, strict=True)
-        return self.grid.frame.loc[names].assign(
-            label=[self.grid.labels[name] for name in names],
-            contender=[self.contenders[name] for name in names],
-            best=[name in self.best for name in names],
-            mean=means,
-            error=errors,
-            fault=faults,
+        return (
+            self.pipeline.points(column)
+            .join(self.grid.frame)
+            .assign(
+                label=[self.grid.labels[name] for name in names],
+                contender=[self.contenders[name] for name in names],
+                best=[name in self.best for name in names],
+            )
         )
 
-    # --- targets and costs ---
+    # --- targets and baselines ---
 
-    @functools.cached_property
+    @property
     def target(self) -> float:
         """``until``, or else the best value that all runs reach."""
-        if self.until is not None:
-            return self.until
-        return costs.reached(self.runs, self.metric)[0]
-
-    @functools.cached_property
-    def _steps_to_target(self) -> dict[str, list[float]]:
-        return {
-            name: costs.reached(runs, self.metric, self.target)[1]
-            for name, runs in self.groups.items()
-        }
-
-    def reaches_target(self, name: str) -> bool:
-        """Return whether every seed of a setting reaches the target."""
-        return bool(np.isfinite(self._steps_to_target[name]).all())
-
-    def costs_to_target(self, name: str, axis: str) -> list[float]:
-        """Return the cost of each seed; empty if one misses the target or the axis."""
-        return costs.after(self.settings[name], axis, self._steps_to_target[name])
-
-    def spent(self, name: str, axis: str) -> tuple[float, float]:
-        """Return the mean cost that tables show, and its standard error; or NaNs."""
-        if self.has_totals:
-            return self.result(name, axis)[:2]
-        values = self.costs_to_target(name, axis)
-        return self._over_seeds(values) if values else (math.nan, math.nan)
+        return self.pipeline.target
 
     @functools.cached_property
     def usual_baseline(self) -> str:
@@ -214,7 +182,9 @@ class Standings:
         runs = sorted(
             self.runs, key=_bytes_per_step, reverse=True
         )  # uncompressed first
-        labels = [x.label for x in runs if x.label == self.firsts.get(ALGORITHM)]
+        labels = [
+            x.label for x in runs if x.label == self.question.firsts.get(ALGORITHM)
+        ]
         for name in _BASELINES:
             labels += [x.label for x in runs if x.label.lower() == name]
             labels += [
@@ -232,65 +202,19 @@ class Standings:
         """Whether gains are between the settings of one algorithm."""
         return len({self.grid.labels[name] for name in self.settings}) == 1
 
-    @functools.cached_property
-    def _with_firsts(self) -> list[str]:
-        return [
-            name
-            for name in self.settings
-            if all(self.grid.value(name, k) == x for k, x in self.firsts.items())
-        ]
-
-    @property
-    def stated_reference(self) -> str:
-        """The values that one algorithm's gains are over; empty if none are stated."""
-        if not (self.has_one_label and self._with_firsts):
-            return ""
-        return ", ".join(self.grid.said(self._with_firsts[0], x) for x in self.firsts)
-
-    def references(self, name: str) -> list[str]:
-        """Return the settings of which the cheapest is the baseline of this one."""
-        if self.stated_reference:
-            grid = self.grid
-            same = [
-                field
-                for field in {*self.by, *self.conditions[name].keys() - {*LENGTHS}}
-                if not any(
-                    is_within(x, field) or is_within(field, x) for x in self.firsts
-                )
-            ]
-            (alike,) = (names for names in grid.split(same) if name in names)
-            return [x for x in self._with_firsts if x in alike]
-        if self.has_one_label:
-            return [*self.settings][:1]
-        rows = [x for x in self.settings if self.grid.labels[x] == self.baseline]
-        (contest,) = (names for names in self.contests.values() if name in names)
-        return [x for x in rows if x in contest or len(rows) == 1]
-
-    def gain(self, name: str) -> float:
-        """Divide the ``cost`` of a setting's baseline by its own."""
-        rows = self.references(name)
-        known = (self.spent(x, self.cost)[0] for x in rows if not self.has_diverged(x))
-        least = min(filter(math.isfinite, known), default=math.nan)
-        mean, _ = self.spent(name, self.cost)
-        return least / mean if mean and not self.has_diverged(name) else math.nan
-
     @property
     def is_reached_at_once(self) -> bool:
         """Whether a run has the target at its first evaluation after step 1."""
-        for name, runs in self.groups.items():
-            for run, step in zip(runs, self._steps_to_target[name], strict=True):
-                steps, _ = costs.curve(run, self.metric)
-                if step > 1 and step == steps[steps > 0][0]:
-                    return True
-        return False
+        runs = self.pipeline.runs
+        return any(
+            (runs["arrival"] > 1) & (runs["arrival"] == runs["first_evaluation"])
+        )
 
     @property
     def is_reached_inside_a_round(self) -> bool:
         """Whether a run's cost to the target includes a part of a round."""
-        spent = [
-            x for name in self.groups for x in self.costs_to_target(name, "rounds")
-        ]
-        return not np.allclose(spent, np.round(spent), rtol=0, atol=1e-3)
+        spent = self._by_seed(self.settings, to_target("rounds"))
+        return bool((abs(spent - spent.round()) > 1e-3).any())
 
     def leaders(self) -> "Standings | None":
         """Keep the settings that made nine tenths of the best one's progress.
@@ -300,76 +224,137 @@ class Standings:
         setting made progress.
         """
         sign = direction.sign(self.metric)
-        starts, ends = {}, {}
-        for name, runs in self.groups.items():
-            curves = [sign * costs.curve(run, self.metric)[1] for run in runs]
-            if all(map(len, curves)) and not self.result(name)[2]:
-                starts[name] = np.mean([curve[0] for curve in curves])
-                ends[name] = np.array([curve[-1] for curve in curves])
-        best = max((x.mean() for x in ends.values()), default=0)
+        names = [name for name in self.settings if not self.result(name)[2]]
+        names = [name for name in names if not self.pipeline.point(name, "end")[2]]
+        starts, ends = (
+            {name: sign * self.pipeline.point(name, column)[0] for name in names}
+            for column in ("start", "end")
+        )
+        best = max(ends.values(), default=0)
         progress = best - min(starts.values(), default=0)
         if not progress > 0:
             return None
-        least = best - _FAR_BEHIND * progress
-        close = [name for name, x in ends.items() if x.mean() >= least]
-        target = sign * float(min(ends[name].min() for name in close))
-        return dataclasses.replace(self.only(close), until=target)
+        close = [name for name in names if ends[name] >= best - _FAR_BEHIND * progress]
+        target = sign * float(np.nanmin(sign * self._by_seed(close, "end")))
+        question = dataclasses.replace(self.question, until=target)
+        return self.asked({x: self.settings[x] for x in close}, self.grid, question)
 
     # --- the best settings ---
 
-    def _in_order(self, names: Iterable[str]) -> list[str]:
-        """Sort settings so that every report gives an exact tie to the same one."""
+    def _by_seed(self, names: Iterable[str], column: str) -> np.ndarray:
+        """Return the values of some settings, [settings, seeds]."""
+        return np.array([self.pipeline.point(name, column)[-1] for name in names])
+
+    def best_of(
+        self,
+        names: Iterable[str],
+        column: str = FINAL,
+        rule: Callable[[np.ndarray], list[int]] = ranking.order,
+    ) -> str:
+        """Name the setting with the best mean of a column; empty if none has a mean.
+
+        Equal costs go to the better end. All reports break an exact tie alike.
+        """
         labels = self.grid.labels
-        return sorted(
+        names = sorted(
             names, key=lambda x: (labels[x] != seeds.BASELINE, labels[x] + "-")
         )
-
-    def finals(self, names: Iterable[str]) -> dict[str, dict[int, float]]:
-        """Return the final values that rank some settings, by seed."""
-        metric = self.tuned_by or self.metric
-        return {
-            name: ranking.by_seed(self.groups[name], metric)
-            for name in self._in_order(names)
-        }
-
-    def rank(self, names: Iterable[str]) -> ranking.Ranking:
-        """Rank some settings by their final values."""
-        return ranking.rank(self.finals(names), self.tuned_by or self.metric)
-
-    def cheapest(self, names: Iterable[str], axis: str) -> str:
-        """Name the setting that reaches the target at the least mean cost, if any does.
-
-        Every seed must reach it, and none may diverge. A tie goes to the better end.
-        """
+        names = [name for name in names if not self.has_diverged(name)]
+        if not names:
+            return ""
         sign = direction.sign(self.metric)
-        valid = [name for name in self._in_order(names) if not self.has_diverged(name)]
-        by_seed = {}
-        for name in sorted(valid, key=lambda name: -sign * self.result(name)[0]):
-            if spent := self.costs_to_target(name, axis):
-                numbers = (run.settings["seed"] for run in self.groups[name])
-                by_seed[name] = dict(zip(numbers, spent, strict=True))
-        return ranking.rank(by_seed, "cost").best
+        if column == SCORE:
+            sign = direction.sign(self.question.tuned_by or self.metric)
+        elif column != FINAL:
+            names.sort(key=lambda name: -sign * self.result(name)[0])
+            sign = -1
+        return next((names[k] for k in rule(sign * self._by_seed(names, column))), "")
+
+    def unranked(self, names: Sequence[str]) -> list[str]:
+        """Return the single runs among some settings, if others have several seeds."""
+        pairs = zip(names, ranking.are_ranked(self._by_seed(names, FINAL)), strict=True)
+        return [x for x, is_ranked in pairs if not (is_ranked or self.result(x)[2])]
+
+    def finals(self, *names: str, column: str = FINAL) -> list[dict[int, float]]:
+        """Return the final values of some settings, for ``ranking.difference``."""
+        return [*map(ranking.of_seeds, self._by_seed(names, column))]
+
+    def behind_best(self, names: Sequence[str]) -> dict[str, ranking.Difference]:
+        """Return the difference of each ranked setting from the best of these."""
+        best = self.best_of(names)
+        left_out = best, *self.unranked(names)
+        return {
+            name: ranking.difference(*self.finals(name, best))
+            for name in names
+            if name not in left_out and not self.result(name)[2]
+        }
 
     @functools.cached_property
     def conditions(self) -> dict[str, dict[str, Any]]:
         """The fields that define each setting's problem, if there are several."""
         return seeds.conditions(self.groups)
 
-    def describe(self, name: str, problem: Iterable[str], shown: Iterable[str]) -> str:
+    @functools.cached_property
+    def problem_keys(self) -> list[str]:
+        """The keys of all conditions."""
+        return sorted(
+            {key for condition in self.conditions.values() for key in condition}
+        )
+
+    def describe(
+        self, name: str, problem: Iterable[str], shown: Iterable[str]
+    ) -> Parts:
         """Name a setting by its label, some keys of its condition, and some fields."""
         parts = {key: seeds.said(key, self.conditions[name][key]) for key in problem}
         for field in shown:
             if not any(is_within(field, key) for key in parts):
                 parts[field] = self.grid.said(name, field)
-        return ", ".join(filter(None, [self.grid.labels[name], *parts.values()]))
+        return self.grid.labels[name], *filter(None, parts.values())
+
+    def parts(self, name: str) -> Parts:
+        """Return the parts of the name of a setting's contender."""
+        return self.describe(name, self.conditions[name], self.question.by)
 
     @functools.cached_property
     def contenders(self) -> dict[str, str]:
         """The contender of each setting."""
+        return {name: ", ".join(self.parts(name)) for name in self.settings}
+
+    @functools.cached_property
+    def peculiarities(self) -> dict[str, dict[str, str]]:
+        """The parts of each setting's problem in which only algorithms differ."""
         return {
-            name: self.describe(name, condition, self.by)
-            for name, condition in self.conditions.items()
+            name: {
+                key: seeds.said(key, value)
+                for key, value in problem.items()
+                if key not in self.problem_keys
+            }
+            for name, problem in seeds.unlike_problems(self.groups).items()
         }
+
+    @functools.cached_property
+    def details(self) -> dict[str, dict[str, str]]:
+        """The texts of the fields that a contender's name omits, but a reader needs.
+
+        These are the :attr:`peculiarities`, and all tuned fields except learning rates.
+        """
+        grid = self.grid
+        tuned = [field for field in self.tuned if field in grid.subjects]
+        details = {}
+        for names in seeds.by_value(
+            {x: grid.labels[x] for x in self.settings}
+        ).values():
+            fields = [field for field in tuned if grid.varies(field, [names])]
+            for name in names:
+                texts = self.peculiarities[name] | {
+                    x: grid.said(name, x) for x in fields
+                }
+                details[name] = {
+                    key: text
+                    for key, text in texts.items()
+                    if text and not any(is_within(x, key) for x in self.question.by)
+                }
+        return details
 
     @functools.cached_property
     def rivals(self) -> dict[str, list[str]]:
@@ -382,10 +367,13 @@ class Standings:
 
         It is the cheapest to reach ``until``, or else the one with the best end.
         """
+        columns = [SCORE]
+        if self.question.is_tuned_by_cost:
+            columns.insert(0, to_target(self.question.cost))
         chosen = {}
         for contender, names in self.rivals.items():
-            cheapest = "" if self.until is None else self.cheapest(names, self.cost)
-            if best := cheapest or self.rank(names).best:
+            bests = (self.best_of(names, column, ranking.tuned) for column in columns)
+            if best := next(filter(None, bests), ""):
                 chosen[contender] = best
         return chosen
 
@@ -394,7 +382,7 @@ class Standings:
         """The settings that were :attr:`chosen`."""
         return {*self.chosen.values()}
 
-    @property
+    @functools.cached_property
     def tuned(self) -> list[str]:
         """The fields among whose values the best settings were chosen."""
         return [x for x in self.grid.swept if self.grid.varies(x, self.rivals.values())]
@@ -420,28 +408,26 @@ class Standings:
         return {"": [*self.settings]}
 
     @functools.cached_property
-    def rankings(self) -> dict[str, ranking.Ranking]:
-        """The ranking of each contest that has several settings and seeds."""
-        return {
-            condition: self.rank(names)
-            for condition, names in self.contests.items()
-            if len(names) > 1 and any(len(x) > 1 for x in self.finals(names).values())
-        }
+    def contests_of_means(self) -> list[list[str]]:
+        """The contests that have several settings and seeds."""
+        return [
+            names
+            for names in self.contests.values()
+            if len(names) > 1 and any(len(x) > 1 for x in self.finals(*names))
+        ]
 
     def winners(self, axis: str = "") -> set[str]:
         """Return the settings that get a star: by their cost, or else by their end."""
         if not axis:
-            return {top.best for top in self.rankings.values()}
+            return {*map(self.best_of, self.contests_of_means)}
         contests = (names for names in self.contests.values() if len(names) > 1)
-        return {self.cheapest(names, axis) for names in contests} - {""}
+        return {self.best_of(names, to_target(axis)) for names in contests} - {""}
 
     @functools.cached_property
     def differences(self) -> dict[str, ranking.Difference]:
         """The difference of each ranked setting from the winner of its contest."""
-        behind = {}
-        for condition, top in self.rankings.items():
-            behind |= ranking.from_best(self.finals(self.contests[condition]), top)
-        return behind
+        contests = map(self.behind_best, self.contests_of_means)
+        return {name: gap for gaps in contests for name, gap in gaps.items()}
 
     def with_subjects(self) -> "Standings":
         """Show the swept fields other than learning rates, while their lines fit."""
@@ -466,8 +452,8 @@ class Standings:
         at_edge: dict[tuple[str, str, str], list[str]] = {}
         for contender, best in self.chosen.items():
             names = self.rivals[contender]
-            is_tie = ranking.are_all_same([*self.finals(names).values()])
-            if len(names) == 1 or (is_tie and self.until is None):
+            is_tie = ranking.are_all_same(self.finals(*names, column=SCORE))
+            if len(names) == 1 or (is_tie and not self.question.is_tuned_by_cost):
                 continue
             for rate, field in self.grid.rates(best).items():
                 if end := self._end_of_grid(best, names, rate):

@@ -1,0 +1,85 @@
+"""How much a worker computes in a step, compared with the other settings."""
+
+import dataclasses
+from collections.abc import Mapping
+
+from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.runs.finished import Finished
+
+
+@dataclasses.dataclass(frozen=True)
+class Work:
+    """The compute times of some settings, relative to the stated one.
+
+    Attributes:
+        factors: by name; 1 for the settings with the fewest samples in a step.
+        note: says so; empty if all do the same work.
+    """
+
+    factors: Mapping[str, float]
+    note: str = ""
+
+
+def samples(run: Run, size: float) -> float:
+    """Return a worker's mean samples in a step or round, for a data set of this size.
+
+    The config gives them, so that sampled clients of unequal sizes add no noise.
+    """
+    if run.local_epochs or isinstance(run.samples, str):
+        return (run.local_epochs or 1) * size / run.workers
+    return run.samples
+
+
+def of_configs(runs: Mapping[str, Run], size: float) -> Work:
+    """Compare runs on a data set with ``size`` training samples."""
+    counts = {name: samples(run, size) for name, run in runs.items()}
+    fewest = min(counts, key=counts.__getitem__, default="")
+    factors = {name: round(x / counts[fewest], 9) for name, x in counts.items()}
+    if (most := max(factors.values(), default=1)) == 1:
+        return Work(factors)
+    step = "round" if runs[fewest].local_epochs else "step"
+    note = (
+        f"The compute time is for a {step} of {fewest}, which has the fewest samples. "
+        f"Other settings compute up to {most:.4g} times as long, in proportion to "
+        "their samples."
+    )
+    batches = {
+        (x.batch_size, x.batch_size == "full" and x.workers) for x in runs.values()
+    }
+    if len(batches) > 1:
+        note += (
+            " For batch sizes this is an assumption: a GPU often needs less time per "
+            "sample in a larger batch."
+        )
+    return Work(factors, note)
+
+
+def of_runs(runs: Mapping[str, Finished]) -> Work:
+    """Compare the finished runs whose time can be predicted."""
+    timed = {
+        name: run
+        for name, run in runs.items()
+        if run.run and "collectives" in (run.summary["wire"] or ())
+    }
+    # Epochs also count a method's second gradients, so the largest size is right.
+    size = max(map(_size_of_data, timed.values()), default=0)
+    has_batches = {_has_batches(run.run) for run in timed.values()}
+    if not size and len(has_batches) > 1:
+        return Work(
+            {},
+            "Warning: all settings get the same compute time per step, although their "
+            "samples differ, because these runs did not count their epochs.",
+        )
+    return of_configs({name: run.run for name, run in timed.items()}, size or 1)
+
+
+def _has_batches(run: Run) -> bool:
+    """Return whether the samples of a step do not depend on the data set."""
+    return samples(run, 0) > 0
+
+
+def _size_of_data(run: Finished) -> float:
+    """Return the training samples that a run's epochs imply; 0 if they do not."""
+    epochs = run.summary.get("epochs")
+    read = samples(run.run, 0) * run.run.taking * run.summary["steps"]
+    return read / epochs if epochs else 0

@@ -109,6 +109,7 @@ class _Declared:
     scaled_by_rate: tuple[str, ...] = ()
     check: Callable[[_Options, _Options], None] | None = None
     overlaps: bool = False
+    wait: Mapping[str, int] | None = None
     _corrects: Callable[..., optax.Updates] | None = None
 
 
@@ -240,6 +241,7 @@ def algorithm(
     scaled_by_rate: tuple[str, ...] = (),
     check: Callable[[_Options, _Options], None] | None = None,
     overlaps: bool = False,
+    wait: Mapping[str, int] | None = None,
     _corrects: Callable[..., optax.Updates] | None = None,
 ) -> Callable[[Factory], Factory]:
     """Add the decorated function to :data:`REGISTRY`.
@@ -270,6 +272,8 @@ def algorithm(
             warns, or raises ``ValueError``, if the two do not fit.
         overlaps: whether later steps run during a ``late`` exchange with
             ``background=True``. Only predicted times depend on it.
+        wait: the default of ``wait`` in a config with ``step_seconds``, such as
+            ``{"first": 10}``; see docs/asynchrony.md.
         _corrects: private, for ``fedprox``. It takes all arguments, a gradient, the
             state and the parameters, and returns the gradient for the optimizer.
 
@@ -313,6 +317,7 @@ def algorithm(
             scaled_by_rate=scaled_by_rate,
             check=check,
             overlaps=overlaps,
+            wait=wait,
             _corrects=_corrects,
         )
         vars(factory)["_entry"] = entry  # a later function may take its name

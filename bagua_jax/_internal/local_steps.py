@@ -16,6 +16,29 @@ LINK_RECORDS = "uplink_bytes", "downlink_bytes"
 """The names of ``client.record`` that state a worker's traffic."""
 
 
+class Job(NamedTuple):
+    """The job of a client that can be late; scalars, or [m] for a cohort.
+
+    Attributes:
+        staleness: the server's updates since the job began.
+        source: the slot of the model from which it began.
+        target: the slot for the server's newest model, or -1.
+        lag: like params, the former model minus the latter.
+    """
+
+    staleness: ArrayLike
+    source: ArrayLike
+    target: ArrayLike
+    lag: Any = None
+
+
+class Tick(NamedTuple):
+    """With ``wait: never``, whether a worker begins a batch in a step, and ends one."""
+
+    begins: ArrayLike
+    ends: ArrayLike
+
+
 class ClientFacts(NamedTuple):
     """What only the run knows of a client; scalars, or [m] for a cohort.
 
@@ -24,12 +47,25 @@ class ClientFacts(NamedTuple):
         size: its samples.
         weight: with mean 1 in the cohort; ``None`` if all weights are equal.
         numbers: NaN for each name that the algorithm records.
+        job: if it can be late.
+        tick: if it waits for nobody.
     """
 
     id: ArrayLike
     size: ArrayLike
     weight: ArrayLike | None
     numbers: dict[str, ArrayLike]
+    job: Job | None = None
+    tick: Tick | None = None
+
+
+def true_model(params: Any, facts: ClientFacts | None) -> Any:
+    """Return the model that a client really has, if it began from an old one."""
+    if facts is None or facts.job is None or facts.job.lag is None:
+        return params
+    import optax
+
+    return optax.tree.add(params, facts.job.lag)
 
 
 class Place(NamedTuple):

@@ -41,6 +41,8 @@ from bagua_jax.algorithms.fedavg import fedadam as fedadam
 from bagua_jax.algorithms.fedavg import fedavg as fedavg
 from bagua_jax.algorithms.fedavg import fedavgm as fedavgm
 from bagua_jax.algorithms.fedavg import fedyogi as fedyogi
+from bagua_jax.algorithms.fedbuff import fedasync as fedasync
+from bagua_jax.algorithms.fedbuff import fedbuff as fedbuff
 from bagua_jax.algorithms.fedprox import fedprox as fedprox
 from bagua_jax.algorithms.gradient_allreduce import (
     gradient_allreduce as gradient_allreduce,

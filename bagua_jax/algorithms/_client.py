@@ -20,6 +20,7 @@ from bagua_jax._internal.local_steps import (
     Place,
     Reader,
     UnequalSteps,
+    true_model,
 )
 from bagua_jax._internal.worker_weights import is_one
 from bagua_jax.primitives import AxisName, collectives
@@ -121,6 +122,20 @@ class Client:
         """This client's weight; the weights of a cohort have mean 1."""
         facts = self._read("weight").facts
         return 1.0 if facts is None or facts.weight is None else facts.weight
+
+    @property
+    def staleness(self) -> ArrayLike:
+        """The server's updates since this client got its model; 0 without ``wait``."""
+        facts = self._briefing.facts
+        return facts.job.staleness if facts and facts.job else 0
+
+    def model(self, params: Any) -> Any:
+        """Return the model that a late client really has; see docs/asynchrony.md.
+
+        Its step gets the server's newest model plus the client's own change, and
+        ``gradient_fn`` expects such points. A client on time gets ``params`` back.
+        """
+        return true_model(params, self._read("model").facts)
 
     @property
     def cohort(self) -> int:

@@ -1,11 +1,12 @@
 """DiLoCo: workers train locally; an outer optimizer applies their mean change."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import ArrayLike
 
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks, outer_sgd
@@ -193,6 +194,7 @@ def outer_steps(
     seed: int = 0,
     *,
     follows: bool = True,
+    weight: Callable[[weights.Client], ArrayLike] | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Make a transform that applies an outer optimizer every ``local_steps`` steps.
 
@@ -208,6 +210,7 @@ def outer_steps(
         warmup_steps: as in :func:`diloco`.
         seed: as in :func:`diloco`.
         follows: whether the outer optimizer's state is updated during the warm-up.
+        weight: returns the factor on a client's move; by default ``client.weight``.
     """
     checks.require_options(caller, local_steps=local_steps, warmup_steps=warmup_steps)
 
@@ -221,7 +224,8 @@ def outer_steps(
         count, key, *carry = state
 
         def outer_step(theta_i, theta, outer_state, error, codec):
-            average = at_weight(exchange.average, client.weight, axis_name)
+            factor = weight(client) if weight else client.weight
+            average = at_weight(exchange.average, factor, axis_name)
             mean, error, codec = average(
                 optax.tree.sub(theta, theta_i),
                 error,

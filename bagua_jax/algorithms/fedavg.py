@@ -6,6 +6,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import ArrayLike
 
 from bagua_jax._internal import checks
 from bagua_jax._internal.worker_weights import is_one
@@ -318,10 +319,13 @@ def _rounds(
     axis_name: AxisName,
     local_steps: int,
     seed: int,
+    weight: Callable[[weights.Client], ArrayLike] | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Give the mean of the clients' messages to the server's optimizer."""
     exchange = averaging(caller, compressor, axis_name, plan="all_gather")
     if compressor is not None:
         exchange = with_exact_statistics(exchange, caller, axis_name)
     outer = weights.outer_optimizer(caller, 1.0, 0.0, server, axis_name)
-    return outer_steps(caller, exchange, outer, axis_name, local_steps, seed=seed)
+    return outer_steps(
+        caller, exchange, outer, axis_name, local_steps, seed=seed, weight=weight
+    )

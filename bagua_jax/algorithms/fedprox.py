@@ -1,6 +1,6 @@
 """FedProx: FedAvg with a proximal term in each client's loss."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -97,12 +97,29 @@ def fedprox(
         >>> jax.vmap(train, axis_name="workers")(jnp.array([-2.0, -6.0])).tolist()
         [3.0, 3.0]
     """
-    caller = "fedprox"
+
+    def mean(y, x, client):
+        return client.mean(y)
+
+    return _proximal_rounds(
+        "fedprox", optimizer, axis_name, local_steps, proximal, mean
+    )
+
+
+def _proximal_rounds(
+    caller: str,
+    optimizer: optax.GradientTransformation,
+    axis_name: AxisName,
+    local_steps: int,
+    proximal: float,
+    merge: Callable[[optax.Params, optax.Params, weights.Client], optax.Params],
+) -> optax.GradientTransformationExtraArgs:
+    """Take proximal steps; ``merge(y, x, client)`` is the server's next model."""
     checks.require_options(caller, local_steps=local_steps, proximal=proximal)
     if not isinstance(optimizer, optax.GradientTransformation):
         raise ValueError(
             f"{caller}: optimizer must be an optax transform, got {optimizer!r}. "
-            "Write fedprox(optax.sgd(0.1), ...)."
+            f"Write {caller}(optax.sgd(0.1), ...)."
         )
 
     def init(params):
@@ -111,7 +128,7 @@ def fedprox(
 
     def step(y, state, plan, client):
         def average(y, x):
-            x = client.mean(y)
+            x = merge(y, x, client)
             return x, x
 
         y, x = client.at_end(average, y, state.anchor)

@@ -12,6 +12,7 @@ import optax
 from numpy.typing import ArrayLike
 
 from bagua_jax._internal.arguments import require, require_within
+from bagua_jax._internal.warning import warn
 from bagua_jax.asynchrony.events import Event
 from bagua_jax.topologies import Topology
 from bagua_jax.virtual.simulation import Local, Trained
@@ -148,6 +149,12 @@ def pairs(
     if topology is not None:
         rule = f"pairs: topology must have as many workers as the trip, {n}"
         require(topology.n == n, rule, topology.n)
+        if len({*topology.steps}) > 1:
+            warn(
+                f"pairs: uses only the first of the {topology.period} graphs of "
+                f"{topology.name}, which may not connect all workers. Pass a fixed "
+                "graph, such as topologies.ring(n), or None for any pair."
+            )
         linked &= topology.mixing_matrix(0) > 0
     neighbours = [np.flatnonzero(row) for row in linked]
     # free[i] is the time at which worker i's last exchange ends.
@@ -271,6 +278,17 @@ def _from_rows(
     return Exchanges(np.array(time), kind, worker, number, group)
 
 
+def _warn_of_unreached(report: ArrayLike, events: int) -> None:
+    if any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(report)):
+        return
+    if unreached := [x for x in np.ravel(report).tolist() if not 0 <= x <= events]:
+        warn(
+            f"simulate_replicas: has {events:,} events, so it never reaches "
+            f"{unreached[:3]} of report, and gives the first models' loss there. Use "
+            "exchanges.events_by(seconds)."
+        )
+
+
 def simulate_replicas(
     exchanges: Exchanges,
     local: Local,
@@ -304,6 +322,7 @@ def simulate_replicas(
     Returns:
         :class:`~bagua_jax.virtual.Trained`; ``params`` has a leading axis [n].
     """
+    _warn_of_unreached(report, len(exchanges.kind))
     report = jnp.asarray(report, jnp.int32).reshape(-1)
     measure = evaluate or (lambda models: None)
     losses = jax.tree.map(

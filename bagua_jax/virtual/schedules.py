@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from bagua_jax._internal.arguments import require, require_within
+from bagua_jax._internal.warning import warn
 from bagua_jax.asynchrony._islands.versions import Record
 from bagua_jax.virtual.clocks import Clock, Trips
 
@@ -112,7 +113,8 @@ def asynchronous(trip: Trip, buffer: int = 1) -> Schedule:
 
     Args:
         trip: :class:`Trips`, or [n, T] seconds of whole jobs.
-        buffer: number of messages per update; above 1 this is FedBuff.
+        buffer: number of messages per update, as in FedBuff. They have equal weights;
+            :func:`~bagua_jax.virtual.damped` shows how to get FedBuff's.
 
     References:
         Nguyen et al., `Federated Learning with Buffered Asynchronous Aggregation`,
@@ -258,6 +260,11 @@ def participation(
             clock.start(worker, now)
         arrived = list(iter(clock.arrive, None))
         if len(arrived) < present.sum():  # a worker has no job left
+            warn(
+                f"participation: uses only the first {len(times):,} of the mask's "
+                f"{mask.shape[1]:,} rounds, because a worker has only {clock.jobs:,} "
+                f"jobs. Pass {mask.sum(1).max():,} jobs for each."
+            )
             break
         now = arrived[-1][0]
         times.append(now)

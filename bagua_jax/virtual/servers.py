@@ -20,6 +20,12 @@ def damped(power: float = 0.5) -> optax.GradientTransformationExtraArgs:
     Here u is the update, and :math:`w_i` and :math:`\tau_i` are the weight and the
     staleness of message i.
 
+    The factor scales the merged update. With several messages that is not FedBuff,
+    which scales each message by its own staleness. For that, change the schedule::
+
+        trust = (1.0 + schedule.staleness.clip(0)) ** -0.5
+        schedule = schedule._replace(weight=schedule.weight * trust)
+
     Placement: first in the chain of a server of :func:`~bagua_jax.virtual.simulate`,
     which passes ``staleness`` and ``weight``.
 

@@ -52,6 +52,14 @@ EQUAL = [
         RATE | {"outer_momentum": 0.3},
         {"outer_optimizer": optax.sgd(0.5, 0.3)},
     ),
+    ("fedbuff", "diloco", ROUNDS, RATE, {"outer_optimizer": optax.sgd(0.5)}),
+    (
+        "fedasync",
+        "fedprox",
+        ROUNDS | {"optimizer": optax.sgd(0.1, 0.5), "proximal": 0.5},
+        {"mixing": 1.0},
+        {},
+    ),
     ("fedadam", "diloco", ROUNDS, ADAPTIVE, adaptive(lambda v, s: 0.75 * v + 0.25 * s)),
     (
         "fedyogi",
@@ -85,7 +93,7 @@ def test_a_name_has_the_program_of_its_general_algorithm(row):
 @every_name
 def test_a_name_passes_check_algorithm(row):
     name, _, shared, of_name, _ = row
-    floor = 2.0 if row[:2] == ("fedavg", "local_sgd") else 0.99
+    floor = 2.0 if row[1] in ("local_sgd", "fedprox") else 0.99
     testing.check_algorithm(name, options=shared | of_name, floor=floor, workers=[3])
 
 

@@ -59,6 +59,8 @@ WITHOUT_CLOSED_FORM = {
     "cocktail_sgd": EXACT,
     "eager_diloco": LOCAL,
     "ecd_psgd": EXACT,
+    "fedbuff": {**LOCAL, "outer_learning_rate": 0.5},
+    "fedasync": {**LOCAL, "proximal": 0.5},
     "fedprox": {**LOCAL, "proximal": 0.5},
     "hierarchical_averaging": {"periods": {2: 2, 4: None}},
     "marina": {**UNBIASED, "probability": 0.5},

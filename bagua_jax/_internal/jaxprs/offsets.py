@@ -18,7 +18,15 @@ _KEEP_OFFSET = kinds.MOVES | {"select_n"}
 
 
 def sends_only_differences(jaxpr: Any, axis: str) -> bool:
-    """Return whether there are messages along an axis, and none has the offset.
+    """Return whether there are messages along an axis, and none has the offset."""
+    sent, _ = follow(jaxpr, axis, [1.0] * len(jaxpr.in_avals))
+    return sent == {0}
+
+
+def follow(
+    jaxpr: Any, axis: str, inputs: Sequence[float]
+) -> tuple[set[float], list[float]]:
+    """Return the marks of the messages along an axis, and those of the outputs.
 
     A loop counts as one iteration, because the end of a round is such a loop.
     """
@@ -41,8 +49,7 @@ def sends_only_differences(jaxpr: Any, axis: str) -> bool:
             return marks
         return [_of_result(eqn.primitive.name, marks)] * len(eqn.outvars)
 
-    run(forms.Body.of(jaxpr), [1.0] * len(jaxpr.in_avals))
-    return sent == {0}
+    return sent, run(forms.Body.of(jaxpr), inputs)
 
 
 def _of_result(name: str, marks: Sequence[float]) -> float:

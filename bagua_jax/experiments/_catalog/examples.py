@@ -15,6 +15,8 @@ _MEET = "replicas equal after each exchange"
 SPECIAL_CASES: Mapping[str, str] = {
     **dict.fromkeys(("compressed_sgd", "ef_sgd"), "compressed_mean"),
     **dict.fromkeys(("fedavg", "fedavgm", "fedadam", "fedyogi"), "diloco"),
+    "fedbuff": "diloco",  # this and the next, if no client is late
+    "fedasync": "fedprox",
 }
 """Names for settings of a general algorithm, whose tests and studies cover them."""
 
@@ -331,6 +333,8 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
             invariant=_MEET,
         ),
     ),
+    "fedbuff": (Example({"local_steps": 8}, peers="FLSim", invariant=_MEET),),
+    "fedasync": (Example({"local_steps": 8}, peers="FLSim", invariant=_MEET),),
     "fedprox": (
         Example(
             {"local_steps": 8, "proximal": 0.01},

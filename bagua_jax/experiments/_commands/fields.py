@@ -4,6 +4,8 @@ import dataclasses
 import operator
 from collections.abc import Mapping, Set
 
+from tyro.conf import Suppress
+
 from bagua_jax._internal.system import local_folders
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments._commands import task_flags
@@ -17,12 +19,24 @@ from bagua_jax.experiments.config.sweep import grid_of
 _WITH_GRIDS = "sweep", "tune"
 
 
+@dataclasses.dataclass(frozen=True)
+class _InRealTime(ExperimentConfig):
+    """An experiment: a task, its workers, and the algorithms to compare."""
+
+    seconds: Suppress[float | None] = dataclasses.field(default=None, kw_only=True)
+
+
+def as_flags(command: str, config: ExperimentConfig) -> ExperimentConfig:
+    """Hide the field ``seconds`` from `async`, which has a flag of that name."""
+    return _InRealTime(**vars(config)) if command == "async" else config
+
+
 def defaults(
     command: str, config: ExperimentConfig, paths: Set[str]
 ) -> ExperimentConfig:
     """Return the config in which a command replaces the fields at ``paths``."""
     claims.check(map(claims.parse, config.claims), config)
-    config = _in_unit_of(paths, config)
+    config = _in_unit_of(paths - {"seconds"} if command == "async" else paths, config)
     if command in _WITH_GRIDS:
         config = dataclasses.replace(config, sweep=grid_of(config))
     # Keep the runs of a sweep separate from those of `bagua-jax run`.
@@ -47,6 +61,8 @@ def completed(
         paths: the fields that were set, such as ``optimizer.learning_rate``.
         task_arguments: new arguments of the task, as text.
     """
+    if isinstance(config, _InRealTime):
+        config = ExperimentConfig(**vars(config))
     algorithms = config.algorithms
     if algorithms != before.algorithms:
         algorithms = configs.select(before, algorithms)
@@ -72,11 +88,13 @@ def completed(
 
 
 def _in_unit_of(paths: Set[str], config: ExperimentConfig) -> ExperimentConfig:
-    """Let steps, epochs or rounds replace a length in another unit."""
+    """Let steps, epochs, rounds or seconds replace a length in another unit."""
     units = [name for name in LENGTHS if name in paths]
     if not units or (lengths(config) or ["steps"]) == units:
         return config
     unset = {name: getattr(ExperimentConfig, name) for name in LENGTHS}
+    if config.eval_every % 1:  # only seconds have fractions
+        unset["eval_every"] = ExperimentConfig.eval_every
     return dataclasses.replace(config, **unset | {units[0]: 1})  # the value follows
 
 

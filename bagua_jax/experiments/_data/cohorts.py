@@ -5,15 +5,25 @@ import math
 
 import numpy as np
 
-from bagua_jax.experiments.config import Conditions
+from bagua_jax.experiments.config import Conditions, Run
 from bagua_jax.experiments.config._participation import read
 from bagua_jax.experiments.tasks.data import generator
 
 _MAX_MASKED = 4_096  # populations that `virtual.sampled` draws; it sorts all clients
 
 
-def of_round(run: Conditions, number: int) -> np.ndarray:
-    """Return the clients of a round: [m] int32, increasing."""
+def of_round(run: Conditions, number: int, skipped: int = 0) -> np.ndarray:
+    """Return the clients of a round: [m] int32, increasing.
+
+    ``skipped`` are the rounds of earlier runs. A clock starts anew after them.
+    """
+    if isinstance(run, Run) and run._timeline and run._timeline.who is not None:
+        return run._timeline.who[number]
+    return invited(run, skipped + number)
+
+
+def invited(run: Conditions, number: int) -> np.ndarray:
+    """Return the clients that ``participation`` draws for a round."""
     taking, is_cyclic = read(run.participation, run.workers)
     return _draw(run.workers, taking, is_cyclic, run.seed, number)
 
@@ -44,6 +54,8 @@ def catching_up(run: Conditions, message: float, model: float) -> float:
         (80.0, 256.0)
     """
     taking, is_cyclic = read(run.participation, run.workers)
+    if isinstance(run, Run) and run._buffer and run.is_sampled:
+        return max(message, model)  # every job gets the model
     if not 0 < message < model or taking == run.workers:
         return message
     if is_cyclic:  # the gap is one of the two whole numbers around its mean

@@ -123,8 +123,8 @@ class Feed(NamedTuple):
         """Return the passes over all clients' samples in a run's first steps."""
         if not self.run.local_epochs:
             return steps / self.steps_per_epoch
-        rounds = range(self.first, self.first + steps)
-        used = sum(self.sizes[cohorts.of_round(self.run, k)].sum() for k in rounds)
+        rounds = (cohorts.of_round(self.run, k, self.first) for k in range(steps))
+        used = sum(self.sizes[who].sum() for who in rounds)
         return float(self.run.local_epochs * used / self.sizes.sum())
 
 

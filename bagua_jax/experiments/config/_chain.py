@@ -10,6 +10,7 @@ from typing import Any
 import optax
 
 from bagua_jax._internal.extra_args import accepting, wrapped
+from bagua_jax._internal.local_steps import ClientFacts, true_model
 from bagua_jax.algorithms import _around
 from bagua_jax.entries import Placement
 from bagua_jax.experiments.config import ConfigError, Run
@@ -40,14 +41,18 @@ class Chain:
         return with_prepared_gradients(self.optimizer, self.prepare)
 
     def local_update(
-        self, grads: optax.Updates, state: optax.OptState, params: optax.Params
+        self,
+        grads: optax.Updates,
+        state: optax.OptState,
+        params: optax.Params,
+        facts: ClientFacts | None = None,
     ) -> tuple[optax.Updates, optax.OptState]:
         """Do all that precedes the algorithm; return the optimizer's results."""
         optimizer, algorithm = self.split(state)
         grads = self.prepare(grads)
         if self.correct:
             grads = self.correct(grads, algorithm, params)
-        return self.optimizer.update(grads, optimizer, params)
+        return self.optimizer.update(grads, optimizer, true_model(params, facts))
 
     def around(
         self, algorithm: optax.GradientTransformation

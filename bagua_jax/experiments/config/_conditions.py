@@ -8,6 +8,7 @@ from bagua_jax.experiments.config import _participation, _paths, _sharding
 from bagua_jax.experiments.config._fields import (
     COUNT,
     MAX_COUNT,
+    MAX_FLOAT,
     POSITIVE,
     Default,
     ranges,
@@ -75,6 +76,15 @@ class Conditions:
         epochs: Passes over the training data, instead of `steps`.
         rounds: Number of rounds, instead of `steps`. A round is a worker's steps up to
             an exchange. `eval_every` and `checkpoint_every` then count rounds.
+        seconds: Simulated seconds, instead of `steps`. `eval_every` and
+            `checkpoint_every` then count them; by default there are 50 evaluations.
+        step_seconds: Gives the workers simulated clocks. A batch takes A seconds, or
+            with A+B an exponential time with the mean B more. See docs/asynchrony.md.
+        slowdown: Each worker's lasting factor on `step_seconds`: `lognormal(1)`,
+            `stragglers(2, 10)` for two that take ten times as long, or a custom
+            package.module:function of (workers, seed).
+        link: Each worker's own link on that clock, such as 10mbit. By default messages
+            take no time.
         local_epochs: Passes of a client over its own samples in each round, instead of
             the algorithm's `local_steps`. Schedules and records then count rounds.
         weighting: Weight of a client in the server's mean. By default `size` with
@@ -129,6 +139,10 @@ class Conditions:
     steps: int = setting(Default(200), COUNT, identifies=True)
     epochs: float | None = _later(None, POSITIVE, identifies="if set")
     rounds: int | None = _later(None, COUNT, identifies="if set")
+    seconds: float | None = _later(None, POSITIVE, identifies="if set")
+    step_seconds: float | str | None = _later(None, identifies="if set")
+    slowdown: str = _later("", identifies="if set")
+    link: str = _later("", identifies="if set")
     local_epochs: int | None = _later(None, (1, 100_000), identifies="if set")
     weighting: Literal["size", "equal"] | None = _later(None, identifies="if set")
     client_optimizer: Literal["reset", "keep"] | None = _later(
@@ -142,7 +156,7 @@ class Conditions:
     clip_before: float | None = setting(None, POSITIVE, identifies="if set")
     clip_after: float | None = setting(None, POSITIVE, identifies="if set")
     seed: int = setting(0, (0, MAX_COUNT), identifies=True)
-    eval_every: int = setting(50, COUNT, identifies=True)
+    eval_every: int | float = setting(Default(50), COUNT, identifies=True)
     eval_workers: bool = _later(True, identifies="if set")
     checkpoint_every: int = setting(Default(50), COUNT, identifies=False)
     check_replicas_every: int = setting(50, COUNT, identifies=False)
@@ -164,7 +178,9 @@ class Conditions:
         for name in ("where", "compute", "on_nan", "weighting", "client_optimizer"):
             check_value(getattr(self, name), type_hints(Conditions)[name], name)
         _sharding.read(self.sharding)
-        require_ranges(self, ranges(Conditions))
+        self._read_times()
+        in_seconds = {"eval_every": (1e-9, MAX_FLOAT)} if self.seconds else {}
+        require_ranges(self, ranges(Conditions) | in_seconds)
         if self.batch_size == "full" and self.accumulate > 1:
             raise ConfigError(
                 f"accumulate: must be 1 with batch_size: full, got {self.accumulate}. "
@@ -198,6 +214,21 @@ class Conditions:
                 f"with commas, got {quote(self.placement)}."
             )
 
+    def _read_times(self) -> None:
+        """Give each time one spelling, so that 50ms and 0.05 have the same folder."""
+        if self.seconds is not None:
+            vars(self)["seconds"] = check_value(self.seconds, float, "seconds")
+        if type(self.eval_every) is bool or not hasattr(self.eval_every, "__index__"):
+            kind = float if self.seconds else int
+            every = check_value(self.eval_every, kind, "eval_every")
+            vars(self)["eval_every"] = every if every % 1 else int(every)
+        if self.step_seconds is not None:
+            from bagua_jax.experiments.config._durations import duration  # needs NumPy
+
+            batch = duration(str(self.step_seconds), "step_seconds")
+            text = f"{batch.shift}+{batch.scale}"
+            vars(self)["step_seconds"] = text if batch.scale else batch.shift
+
     def _check_clients(self) -> None:
         if self.taking > _MAX_WORKERS:
             raise ConfigError(
@@ -214,7 +245,7 @@ class Conditions:
                 "client_optimizer: reset needs local_epochs. Write local_epochs: 1 in "
                 "place of the algorithm's local_steps, or remove the field."
             )
-        if self.local_epochs and not self.rounds:
+        if self.local_epochs and not (self.rounds or self.seconds):
             raise ConfigError(
                 "rounds: is required with local_epochs, because clients differ in "
                 "their steps. Write rounds: 100, in place of steps or epochs."

@@ -25,14 +25,17 @@ from bagua_jax.experiments.config._methods import (
     optimizer_to_dict,
     parse_algorithms,
 )
+from bagua_jax.experiments.config._timeline import Timeline
+from bagua_jax.experiments.config._waiting import Buffer
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     quote,
 )
 
 _MAX_ALGORITHMS = 100
+_EVALUATIONS = 50  # in a run of so many seconds, by default
 
-LENGTHS = "steps", "epochs", "rounds"
+LENGTHS = "steps", "epochs", "rounds", "seconds"
 """The fields that can give the length of a run."""
 
 
@@ -94,6 +97,9 @@ class ExperimentConfig(Conditions):
         common = {f.name: getattr(self, f.name) for f in dataclasses.fields(Conditions)}
         algorithm = dataclasses.replace(algorithm, optimizer=None)
         common["steps"] = int(self.steps)
+        if isinstance(self.eval_every, Default):
+            in_seconds = self.seconds and self.seconds / _EVALUATIONS
+            common["eval_every"] = in_seconds or int(self.eval_every)
         if self.rounds:  # as configs are stored; see `_rounds.in_steps`
             each = algorithm.arguments.get("local_steps") or 1
             common["steps"] = self.rounds * each
@@ -141,6 +147,10 @@ class Run(Conditions):
 
     algorithm: AlgorithmConfig = field(kw_only=True)
     optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
+    # From ``runs._clock.timed``. Before that, ``seconds`` leave the steps unknown.
+    _timeline: Timeline | None = field(
+        default=None, kw_only=True, repr=False, compare=False
+    )
 
     @property
     def label(self) -> str:
@@ -162,9 +172,38 @@ class Run(Conditions):
         """Whether ``participation: 1.0`` evaluates the workers, and not the server."""
         return bool(self._version) and not self._needs_server
 
-    def _in_steps(self, interval: int) -> int:
+    @property
+    def _buffer(self) -> Buffer | None:
+        """The rule of a server that does not wait for all."""
+        wait = self.algorithm._wait
+        return wait if isinstance(wait, Buffer) else None
+
+    @property
+    def _has_late_clients(self) -> bool:
+        """Whether an update may use a job that began before the last update."""
+        return bool(
+            self._buffer and self._buffer.max_staleness != 0 and self.is_sampled
+        )
+
+    @property
+    def taking(self) -> int:
+        """Number of workers whose messages a round uses."""
+        return self._buffer.first if self._buffer else super().taking
+
+    @property
+    def _needs_server(self) -> bool:
+        return bool(self._buffer) or super()._needs_server
+
+    def _next_due(self, step: int, interval: float) -> int:
+        """Return the first later step for ``eval_every`` or ``checkpoint_every``."""
+        if self.seconds and self._timeline:
+            return self._timeline.next_due(step, interval)
+        every = self._in_steps(interval)
+        return step + every - step % every
+
+    def _in_steps(self, interval: float) -> int:
         """Convert ``eval_every`` or ``checkpoint_every``, which may count rounds."""
-        return interval * (self.steps // self.rounds if self.rounds else 1)
+        return int(interval) * (self.steps // self.rounds if self.rounds else 1)
 
     @functools.cached_property
     def identity(self) -> dict[str, Any]:
@@ -183,6 +222,8 @@ class Run(Conditions):
                 always[f.name] = value
             elif identifies and value != f.default:
                 chosen[f.name] = value
+        if self.seconds:  # the steps follow from them, and from the seed
+            del always["steps"]
         if self.on_nan == "drop":  # a run that has stopped may continue with it
             del chosen["on_nan"]
         optimizer = optimizer_to_dict(self.optimizer)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments.config._experiment import ExperimentConfig, Run
+from bagua_jax.experiments.config._experiment import LENGTHS, ExperimentConfig, Run
 from bagua_jax.experiments.config._fields import Default
 from bagua_jax.experiments.config._methods import (
     OptimizerConfig,
@@ -125,7 +125,7 @@ def parse_experiment(raw: Any) -> ExperimentConfig:
 
 def _without_dumped_steps(raw: dict[str, Any]) -> dict[str, Any]:
     """Let the default ``steps``, which :func:`dump` writes, yield to another length."""
-    other = next((name for name in ("epochs", "rounds") if raw.get(name)), None)
+    other = next((name for name in LENGTHS[1:] if raw.get(name)), None)
     if other is None or raw.get("steps") != ExperimentConfig.steps:
         return raw
     warn(f"steps: is the default, so {other} is the length of the run. Remove steps.")
@@ -168,9 +168,12 @@ def _fields_of(config: ExperimentConfig | Run) -> dict[str, Any]:
         is_unset = f.metadata.get("optional") and value == f.default
         if not is_unset:
             raw[f.name] = value
-    if config.rounds or config.epochs:
+    if config.rounds or config.epochs or config.seconds:
         raw.pop("steps", None)
+    if config.seconds and isinstance(config.eval_every, Default):
+        del raw["eval_every"]  # it would mean 50 seconds
     raw.pop("algorithm", None)
+    raw.pop("_timeline", None)
     is_default = config.optimizer == OptimizerConfig()
     raw["optimizer"] = {} if is_default else optimizer_to_dict(config.optimizer)
     raw["algorithms"] = [algorithm_to_dict(a) for a in config.algorithms]

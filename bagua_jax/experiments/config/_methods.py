@@ -5,12 +5,13 @@ import math
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 from tyro.conf import Suppress
 from tyro.constructors import PrimitiveConstructorSpec
 
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax.experiments.config import _waiting
 from bagua_jax.experiments.config._fields import (
     MAX_FLOAT,
     POSITIVE,
@@ -154,7 +155,9 @@ class AlgorithmConfig:
         optimizer: Replaces the optimizer of the experiment.
         may_diverge: Whether the run ends as "diverged", rather than as a failure, if
             its loss is not finite or exceeds a million times the first one.
-        arguments: Keyword arguments of the algorithm, without ``axis_name``.
+        arguments: Keyword arguments of the algorithm, without ``axis_name``. With
+            `step_seconds` there is also `wait`, which says for whom an update waits,
+            such as `{first: 5}` or `never`; see docs/asynchrony.md.
     """
 
     name: str
@@ -162,6 +165,7 @@ class AlgorithmConfig:
     optimizer: OptimizerConfig | None = None
     may_diverge: bool = False
     arguments: Mapping[str, Any] = field(default_factory=dict)
+    _wait = cast(_waiting.Wait, None)
 
     def __post_init__(self):
         module, _, name = self.name.rpartition(":")
@@ -169,6 +173,13 @@ class AlgorithmConfig:
         object.__setattr__(self, "label", self.label or own)
         cure = "`bagua-jax compare --legend LABEL=NAME` shows any name in a figure."
         require_file_name("algorithms.label", self.label, cure)
+
+
+@dataclass(frozen=True)
+class WaitingAlgorithm(AlgorithmConfig):
+    """The algorithm of a run whose ``wait`` is the clock's, and no own argument."""
+
+    _wait: _waiting.Wait = None
 
 
 def parse_algorithms(raw: Any) -> tuple[AlgorithmConfig, ...]:
@@ -232,6 +243,8 @@ def algorithm_to_dict(algorithm: AlgorithmConfig) -> dict[str, Any]:
         entry["optimizer"] = optimizer_to_dict(algorithm.optimizer)
     if algorithm.may_diverge:
         entry["may_diverge"] = True
+    if algorithm._wait:
+        entry["wait"] = _waiting.write(algorithm._wait)
     return entry | dict(algorithm.arguments)
 
 

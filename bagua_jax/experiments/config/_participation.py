@@ -44,11 +44,18 @@ def field_of(config: Any) -> str:
     """Name the field that makes the workers of a config a server's clients."""
     if config.local_epochs:
         return "local_epochs"
+    if getattr(config, "_buffer", None):
+        return "wait"
     return "weighting" if config.participation is None else "participation"
 
 
 def require_everyone(config: Any, command: str) -> None:
     """Refuse a config with a server's clients for a command that does not simulate."""
+    if config.step_seconds is not None:
+        raise ConfigError(
+            "step_seconds: works only with `bagua-jax run` and `sweep`; "
+            f"`{command}` has no simulated clock. Remove the field."
+        )
     if config._needs_server:
         raise ConfigError(
             f"{field_of(config)}: works only with `bagua-jax run` and `sweep`; "
@@ -112,7 +119,7 @@ def _refuse_sampling(field: str, name: str, entry: Any) -> NoReturn:
     if entry.family == "gossip":
         why = "its workers mix with fixed neighbours, and no server samples them"
     cure = f"Use {_WITH_EPOCHS}."
-    if field == "participation":
+    if field in ("participation", "wait"):
         cure = "Use gradient_allreduce, compressed_mean, diana, local_sgd or diloco."
     if ":" in name:
         cure = "If it is, say so with @algorithm(..., sampling=Sampling(...))."

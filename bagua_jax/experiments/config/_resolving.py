@@ -17,6 +17,7 @@ from bagua_jax.experiments.config import (
     _formulas,
     _kinds,
     _participation,
+    _waiting,
     check_value,
     quote,
     unknown,
@@ -27,6 +28,7 @@ from bagua_jax.experiments.config._lookup import (
     parameters,
     uses_optimizer,
 )
+from bagua_jax.experiments.config._methods import WaitingAlgorithm
 from bagua_jax.topologies import Topology
 
 
@@ -45,6 +47,12 @@ def resolve_algorithm(
         given = renamed.translate(algorithm.name, algorithm.arguments)
     except TypeError as error:  # an argument is given by its old and its new name
         raise ConfigError(f"{where}: {error}") from None
+    wait = _waiting.write(algorithm._wait)
+    if "wait" in given and "wait" not in known:
+        given = dict(given)
+        wait = given.pop("wait")
+    default = None if config.step_seconds is None else declared.wait
+    wait = _waiting.read(wait, default, f"{where}.wait")
     for name, value in given.items():
         if name not in known:
             what = f"argument of {algorithm.name}"
@@ -82,7 +90,8 @@ def resolve_algorithm(
         ] in compressors.REGISTRY:
             resolved[name] = written
     arguments = Arguments(resolved, given, computed=computed)
-    return dataclasses.replace(algorithm, arguments=arguments)
+    algorithm = dataclasses.replace(algorithm, arguments=arguments)
+    return WaitingAlgorithm(**vars(algorithm) | {"_wait": wait}) if wait else algorithm
 
 
 def _whole_number(formula: str, config: Conditions, where: str) -> int:

@@ -12,6 +12,7 @@ from bagua_jax.experiments.config import (
     ExperimentConfig,
     OptimizerConfig,
     Run,
+    _clock_rules,
     _own_fields,
     _rounds,
 )
@@ -102,11 +103,13 @@ def written_out(algorithm: AlgorithmConfig, config: ExperimentConfig) -> Run:
     if config.epochs:
         from bagua_jax.experiments._data.lengths import steps_of  # it needs the task
 
-        config = dataclasses.replace(config, steps=steps_of(config), epochs=None)
+        steps = steps_of(config.run(algorithm, config.optimizer))
+        config = dataclasses.replace(config, steps=steps, epochs=None)
     used = algorithm.optimizer or config.optimizer
     run = config.run(
         algorithm, used if uses_optimizer(algorithm) else OptimizerConfig()
     )
+    _clock_rules.check(run)
     return _rounds.in_steps(run, float(round_steps(run) or 1)) if run.rounds else run
 
 
@@ -133,7 +136,8 @@ def try_out(run: Run) -> None:
     Each step of a time-varying topology is a branch of the program. All are built, but
     only a few are traced. This also warns if the run is too short for its algorithm.
     """
-    if run.resume_from:  # its schedules and rounds also count its ancestor's steps
+    # Schedules also count an ancestor's steps; and only a timeline converts seconds.
+    if run.resume_from or (run.seconds and not run._timeline):
         run = dataclasses.replace(run, steps=max(run.steps, 2**30))
     if run._needs_server:
         require_fit_for_a_server(run)

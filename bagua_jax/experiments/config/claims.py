@@ -229,6 +229,11 @@ def check_metrics(
                 raise unknown(where, metric, valid, f"metric of {label}")
             if step is None:
                 continue
+            if run.seconds and step:
+                raise ConfigError(
+                    f"{where}: with seconds, the steps of {label} depend on its seed. "
+                    "Compare the final values."
+                )
             every = run._in_steps(run.eval_every)
             if metric.startswith("train/"):
                 is_measured = 0 < step <= run.steps

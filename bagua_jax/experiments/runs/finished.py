@@ -225,6 +225,9 @@ def read_as(run: Run, folder: Path) -> Finished | None:
             "same `bagua-jax async` command again to add it; nothing is trained again."
         )
     corrections.warn_if_outdated(run, folder)
+    if run.seconds and not run._timeline:  # its config does not state the steps
+        run = run.stored_in(run.folder, run.key)
+        vars(run).update(steps=summary["steps"])
     settings = run.identity
     if flags := summary.get("async"):
         settings = settings | {"where": "async", "async": flags}

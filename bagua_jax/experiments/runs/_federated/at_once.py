@@ -16,6 +16,7 @@ from jax import lax
 from bagua_jax._internal.jaxprs import sizes
 from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax.experiments._data.feed import Feed, Padded
+from bagua_jax.experiments.runs._federated import versions
 from bagua_jax.experiments.runs._federated.parts import (
     Part,
     Tree,
@@ -118,12 +119,12 @@ class AtOnce:
         return self._grid.once(("cost of a step", largest), count)
 
     def take(
-        self, server: Tree, step: int, number: np.int32
+        self, server: Tree, step: int, number: np.int32, kept: Tree = None
     ) -> tuple[Outcome, list[np.ndarray]]:
         """Take the round after ``step``; return each client's reports, [steps, ...]."""
         clients, indices = self._plan(step)
         outcome, table = self._round(
-            self._numbers, server, self._data, number, clients, indices
+            self._numbers, server, self._data, number, clients, indices, kept
         )
         ends = np.cumsum(clients.steps)
         reports = np.asarray(table)[: ends[-1]].astype(np.float64)
@@ -196,6 +197,7 @@ def _round(
     number: jax.Array,
     clients: _Client,
     indices: jax.Array,
+    kept: Tree,
 ) -> tuple[Outcome, jax.Array]:
     """Train the clients one by one; also return the reports of all steps in a row."""
     fresh = merge(server, _apart(number >= 0, functions.begin, numbers, server))
@@ -230,6 +232,9 @@ def _round(
 
     def train(table: jax.Array, own: tuple[_Client, Part]) -> tuple[jax.Array, Tree]:
         client, _ = own
+        client = client._replace(
+            facts=versions.with_lag(kept, server.params, client.facts)
+        )
         start = start_of(*own)
 
         def step(position, carry):
@@ -248,5 +253,5 @@ def _round(
 
     table = jnp.tile(blank.report, (len(indices), 1))
     table, handovers = lax.scan(train, table, cohort)
-    ending = server, handovers, clients.facts, number, clients.steps
+    ending = server, handovers, clients.facts, number, clients.steps, kept
     return _apart(number >= 0, functions.end, numbers, *ending), table

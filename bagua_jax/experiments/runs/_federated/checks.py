@@ -17,13 +17,13 @@ from bagua_jax.experiments.config import (
     catalog,
     names,
 )
+from bagua_jax.experiments.config._pacing import is_schedule
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.runs._federated import fields, memory
+from bagua_jax.experiments.runs._federated import fields, lateness, memory
 from bagua_jax.experiments.runs._federated.roles import (
     Role,
     Roles,
     find,
-    is_schedule,
 )
 from bagua_jax.experiments.runs._federated.round import Round
 from bagua_jax.experiments.runs._training import stepping
@@ -78,6 +78,8 @@ def checked_round(
                 f"algorithms.{run.label}: Sampling(means=...) averages {leaf.mean_of}, "
                 "which is not a client's own. Mark it with worker_local in init."
             )
+    if run._has_late_clients:
+        grid.once("lateness", lambda: lateness.check(roles, task, source))
     memory.require_room(run, roles, functions)
     return functions
 
@@ -126,7 +128,12 @@ def _stale_evaluation(run: Run) -> str:
     """Warn of ``participation: 1.0``, which had no server before version 0.8."""
     period = _building.period(run)
     interval = run._in_steps(run.eval_every)
-    if run._needs_server or interval >= run.steps or not interval % period:
+    if (
+        run._needs_server
+        or run.seconds
+        or interval >= run.steps
+        or not interval % period
+    ):
         return ""
     return (
         f"eval_every: {run.label} is evaluated inside a round of {period:,} steps, "
@@ -148,6 +155,11 @@ def require_same_rounds(ancestor: Run, run: Run, folder: Path) -> None:
             "sharding": (run._is_by_rounds or run._is_by_size) and run.sharding,
         }
 
+    if ancestor.algorithm._wait:
+        raise ConfigError(
+            f"resume_from: {folder} has ended with jobs in flight, which only its own "
+            "clock can continue. To take the parameters, use --start-from."
+        )
     if not (ancestor._needs_server or run._needs_server):
         return
     here = settings(run)

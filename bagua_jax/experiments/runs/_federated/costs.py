@@ -213,8 +213,8 @@ def epochs(run: Run, task: Task, data: Feed, rounds: int) -> float | None:
     last = np.array(one, float)  # batch gradients and full gradients
     local = 2 * np.array(two, float) - last
     samples = 0.0
-    for number in range(data.first, data.first + rounds):
-        who = cohorts.of_round(data.run, number)
+    for number in range(rounds):
+        who = cohorts.of_round(data.run, number, data.first)
         steps = data.local_steps(who)
         batches, wholes = (np.outer(steps - 1, local) + last).T
         samples += data.sizes[who] @ (run.local_epochs * batches / steps + wholes)

@@ -11,6 +11,7 @@ from bagua_jax import processes
 from bagua_jax._internal import debugging
 from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax._internal.system import stopping
+from bagua_jax.experiments.runs._federated import versions
 from bagua_jax.experiments.runs._federated.at_once import AtOnce
 from bagua_jax.experiments.runs._federated.dealing import Dealer, Device
 from bagua_jax.experiments.runs._federated.parts import (
@@ -29,6 +30,9 @@ from bagua_jax.experiments.runs._processes.supervise import beat
 from bagua_jax.experiments.runs._training import devices, reports
 from bagua_jax.experiments.runs._training.sharing import Grid
 from bagua_jax.experiments.runs._training.step import Inputs
+
+_with_newest = jax.jit(versions.with_newest, donate_argnums=0)
+_with_lag = jax.jit(versions.with_lag)
 
 
 class Epochs:
@@ -70,9 +74,9 @@ class Epochs:
         if len(used) == processes.count() == 1 and at_once.pays(state.cohort):
             self._at_once = at_once
             population.begin(state)
-            at_once.take(state.cohort, 0, self._number(0))
+            at_once.take(state.cohort, 0, self._number(0), state.versions)
         else:
-            self._compile(state.cohort)
+            self._compile(state)
 
     def take(
         self, state: RoundState, step: int, most: int
@@ -85,32 +89,42 @@ class Epochs:
         who, _ = self._source.cohort(step)
         means = _Means(len(who), self._source.needs.records)
         train = self._in_one_call if self._at_once else self._step_by_step
-        outcome = train(state.cohort, step, means)
+        if state.versions is not None:
+            facts = self._source.facts(step)
+            kept = _with_newest(state.versions, state.cohort.params, facts)
+            state = state._replace(versions=kept)
+        outcome = train(state, step, means)
         if outcome is None:
             return state, []
         server = outcome.server
         if store := self._population.store:
             server = merge(server, store.put(who, outcome.clients))
-        return RoundState(server, None, outcome.unequal), [
+        return RoundState(server, None, outcome.unequal, state.versions), [
             means.with_last(outcome.numbers)
         ]
 
     def _number(self, step: int) -> np.int32:
         return np.int32(self._source.counter + step)
 
-    def _in_one_call(self, server: Tree, step: int, means: "_Means") -> Outcome | None:
+    def _in_one_call(
+        self, state: RoundState, step: int, means: "_Means"
+    ) -> Outcome | None:
         assert self._at_once is not None
-        outcome, of_clients = self._at_once.take(server, step, self._number(step))
+        outcome, of_clients = self._at_once.take(
+            state.cohort, step, self._number(step), state.versions
+        )
         for slot, numbers in enumerate(of_clients):
             means.add_client(slot, numbers)
         beat("step", self._run.label, step + 1)
         return None if self._signals.is_overdue else outcome
 
-    def _step_by_step(self, server: Tree, step: int, means: "_Means") -> Outcome | None:
+    def _step_by_step(
+        self, state: RoundState, step: int, means: "_Means"
+    ) -> Outcome | None:
         who, _ = self._source.cohort(step)
         facts = self._source.facts(step)
         steps = self._source.feed.local_steps(who)
-        servers = self._dealer.copies(server)
+        servers = self._dealer.copies(state.cohort)
         starts = {device: merge(x, self._begin(x)) for device, x in servers.items()}
         abandoned: dict[Device, Handover] = {}
 
@@ -121,7 +135,7 @@ class Epochs:
             batches = self._source.feed.local_batches(step, client)
             start = self._with_own_leaves(starts[device], slot, client)
             handover, numbers = self._train(
-                device, start, row(facts, slot), step, batches
+                device, start, _of_client(state, facts, slot), step, batches
             )
             means.add_client(slot, numbers)
             with self._beating:
@@ -133,7 +147,7 @@ class Epochs:
         handovers = self._dealer.collect(train, steps)
         if not means.gather(is_whole=not abandoned):
             return None
-        outcome = self._finish(servers, handovers, step)
+        outcome = self._finish(servers, handovers, step, state.versions)
         server = jax.tree.map(lambda x: x.addressable_data(0), outcome.server)
         return outcome._replace(server=server)
 
@@ -180,19 +194,21 @@ class Epochs:
         return handover, np.array(jax.device_get(numbers), np.float64)
 
     def _finish(
-        self, servers: Mapping[Device, Tree], handovers: Handover, step: int
+        self, servers: Mapping[Device, Tree], handovers: Handover, step: int, kept: Tree
     ) -> Outcome:
         facts = self._source.facts(step)
         steps = self._source.feed.local_steps(facts.id)
         number = self._number(step)
         server = self._dealer.joined(servers.values())
-        return jax.block_until_ready(self._end(server, handovers, facts, number, steps))
+        return jax.block_until_ready(
+            self._end(server, handovers, facts, number, steps, kept)
+        )
 
-    def _compile(self, server: Tree) -> None:
+    def _compile(self, state: RoundState) -> None:
         """Run each program once, on each device and for each shape of a batch."""
         feed = self._source.feed
-        facts = row(self._source.facts(0), 0)
-        servers = self._dealer.copies(server)
+        facts = _of_client(state, self._source.facts(0), 0)
+        servers = self._dealer.copies(state.cohort)
         handovers = {}
         for device, copy in servers.items():
             start = self._with_own_leaves(merge(copy, self._begin(copy)), 0, 0)
@@ -200,10 +216,16 @@ class Epochs:
                 batches = [next(feed.local_batches(0, client))] * 2
                 handovers[device], _ = self._train(device, start, facts, 0, batches)
         steps = np.ones(self._run.taking, int)
-        self._finish(
-            servers, self._dealer.collect(lambda device, _: handovers[device], steps), 0
-        )
+        collected = self._dealer.collect(lambda device, _: handovers[device], steps)
+        self._finish(servers, collected, 0, state.versions)
         _Means(len(steps), self._source.needs.records).gather(is_whole=True)
+
+
+def _of_client(state: RoundState, cohort: ClientFacts, slot: int) -> ClientFacts:
+    facts = row(cohort, slot)
+    if state.versions is None:
+        return facts
+    return facts._replace(job=_with_lag(state.versions, state.cohort.params, facts).job)
 
 
 class _Means:

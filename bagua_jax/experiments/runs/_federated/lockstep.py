@@ -15,6 +15,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, branches
 from bagua_jax.experiments.config.messages import RunError
+from bagua_jax.experiments.runs._federated import versions
 from bagua_jax.experiments.runs._federated.agreement import average, find_unequal
 from bagua_jax.experiments.runs._federated.parts import (
     Tree,
@@ -42,7 +43,9 @@ class Lockstep:
         """Return the jitted function that makes the first state of a run."""
         mapped = workers.spmd(init, in_specs=P())
         return jax.jit(
-            lambda *args: self.roles.arrange(mapped(*args)),
+            lambda *args: self.roles.arrange(mapped(*args))._replace(
+                versions=versions.empty(self.roles.run, self.roles.shapes.params)
+            ),
             out_shardings=self._shardings(workers)[0],
         )
 
@@ -72,13 +75,18 @@ class Lockstep:
                     )
                 return jnp.broadcast_to(new, old.shape)
 
+            if (kept := state.versions) is not None:
+                newest, _ = roles.model(state)
+                kept = versions.with_newest(kept, newest, turn.batch.facts)
+                facts = versions.with_lag(kept, newest, turn.batch.facts)
+                turn = turn._replace(batch=turn.batch._replace(facts=facts))
+                state = state._replace(versions=None)
             cohort, numbers = mapped(roles.map(load, state.cohort), turn.batch, *more)
             state = state._replace(cohort=roles.map(store, state.cohort, cohort))
             weights = turn.batch.facts.weight if roles.run._is_by_size else None
             end = functools.partial(self._end_round, weights)
-            return branches.update_every(
-                turn.is_last, roles.period, end, state
-            ), numbers
+            state = branches.update_every(turn.is_last, roles.period, end, state)
+            return state._replace(versions=kept), numbers
 
         if workers.mesh is None:
             return jax.jit(cohort_step)

@@ -6,7 +6,7 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import processes
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.runs._federated import dealing, store
+from bagua_jax.experiments.runs._federated import dealing, store, versions
 from bagua_jax.experiments.runs._federated.parts import (
     size_of,
 )
@@ -65,4 +65,12 @@ def require_room(run: Run, roles: Roles, functions: Round | None) -> None:
             f"{needed / 1e9:,.1f} GB on a device, which has {room / 1e9:,.1f} GB. Use "
             f"a participation of at most {max(1, run.taking * room // needed):,}, or "
             "more accelerators with where: devices."
+        )
+    if (old := versions.slots(run) * size_of(roles.shapes.params)) > room - needed:
+        most = max(1, versions.slots(run) * (room - needed) // old)
+        raise ConfigError(
+            f"algorithms.{run.label}: the {versions.slots(run):,} old models of its "
+            f"running clients need {old / 1e9:,.1f} GB on a device, which has "
+            f"{(room - needed) / 1e9:,.1f} GB left. Use a participation of at most "
+            f"{most:,}, or max_staleness: {most - 1} in wait."
         )

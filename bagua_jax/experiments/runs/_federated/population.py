@@ -31,6 +31,7 @@ class _Checkpoint(NamedTuple):
     task: Tree = None
     server: Tree = None  # as in RoundState, only inside a round
     clients: Tree = None  # the contents of the store
+    versions: Tree = None  # as in RoundState
 
 
 class Population:
@@ -64,7 +65,7 @@ class Population:
 
     def to_checkpoint(self, state: RoundState, step: int) -> Tree:
         """Return the tree to save after a step."""
-        _, position = self.source.cohort(step)
+        position = self.source.position(step)
 
         def kept(leaf: Leaf, x: jax.Array) -> jax.Array | None:
             if leaf.role in (Role.SERVER, Role.AVERAGED) and leaf.rows and not position:
@@ -74,6 +75,7 @@ class Population:
         return _Checkpoint(*self.roles.map(kept, state.cohort))._replace(
             server=state.server if position else None,
             clients=self.store and self.store.contents(),
+            versions=state.versions,
         )
 
     def from_checkpoint(
@@ -85,7 +87,7 @@ class Population:
             ValueError: if they belong to another state.
         """
         roles = self.roles
-        _, position = self.source.cohort(step)
+        position = self.source.position(step)
         unread = dict(arrays)
 
         def read(path: str) -> np.ndarray:
@@ -114,6 +116,9 @@ class Population:
         if position:
             server = {path: read(f".server{path}") for path in to_arrays(like.server)}
             state = state._replace(server=from_arrays(server, like.server))
+        if like.versions is not None:
+            kept = {path: read(f".versions{path}") for path in to_arrays(like.versions)}
+            state = state._replace(versions=from_arrays(kept, like.versions))
         for path, x in unread.items():
             if x.ndim:  # but not the counter of a former schedule
                 raise ValueError(f"{path} is there, and not here")

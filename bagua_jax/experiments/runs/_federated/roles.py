@@ -3,7 +3,7 @@
 import dataclasses
 import enum
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -16,6 +16,7 @@ from bagua_jax import Workers
 from bagua_jax._internal import remainders, state_fields
 from bagua_jax.algorithms._client import CountedState
 from bagua_jax.experiments.config import Run, _building, _server, catalog
+from bagua_jax.experiments.config._pacing import is_schedule
 from bagua_jax.experiments.config._participation import field_of
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._federated.parts import Part, Tree, is_key, size_of
@@ -25,8 +26,6 @@ from bagua_jax.experiments.tasks import Task
 # Up to these sizes all clients' state is on the device. One call then takes many
 # rounds, and runs of a sweep share a program.
 _MAX_TABLE_BYTES, _MAX_TABLE_ROWS = 2**26, 4_096
-# States of optax that count for a schedule, by name because it exports only the first.
-_SCHEDULES = "ScaleByScheduleState", "WrappedScheduleState", "WeightDecaySchedule"
 
 
 class Role(enum.Enum):
@@ -81,11 +80,13 @@ class RoundState(NamedTuple):
         server: parameters and model state at the start of the round; ``None`` if a
             round is one step.
         unequal: [] int32, what :mod:`.agreement` has found in the rounds so far.
+        versions: if clients can be late, the old models; see :mod:`.versions`.
     """
 
     cohort: Tree
     server: Tree
     unequal: ArrayLike = np.int32(0)
+    versions: Tree = None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -221,11 +222,6 @@ def _needs_host(run: Run, client_bytes: int) -> bool:
         or run.where != "simulate"
         or run._is_by_size  # only the store knows the weights of absent clients
     )
-
-
-def is_schedule(state: Any) -> bool:
-    """Return whether a node of an optimizer's state is the counter of a schedule."""
-    return type(state).__name__ in _SCHEDULES
 
 
 def split(run: Run, task: Task, state: Tree) -> tuple[Tree, Tree]:

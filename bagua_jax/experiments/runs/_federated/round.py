@@ -15,13 +15,13 @@ from typing import NamedTuple
 
 import jax
 import optax
-from jax.typing import ArrayLike
 
 from bagua_jax import branches
 from bagua_jax._internal import remainders
 from bagua_jax._internal.extra_args import extra_args
-from bagua_jax._internal.local_steps import ClientFacts
+from bagua_jax._internal.local_steps import ClientFacts, true_model
 from bagua_jax.experiments.config import Run, _building
+from bagua_jax.experiments.runs._federated import versions
 from bagua_jax.experiments.runs._federated.adapter import Adapter
 from bagua_jax.experiments.runs._federated.agreement import average, find_unequal
 from bagua_jax.experiments.runs._federated.choosing import method_of, shape_of
@@ -176,14 +176,15 @@ class Round:
         state = merge(start, changed)
         _, algorithm = self._chain.split(state.opt_state)
         samples = Samples(inputs.batch, inputs.whole, getattr(state, "task", None))
-        client = inputs.facts.id
+        facts = inputs.facts
+        model = true_model(state.params, facts)
         gradient = self._gradient(self._run.accumulate)
-        loss, grads, task = gradient(state.params, samples.batch, samples.task, client)
+        loss, grads, task = gradient(model, samples.batch, samples.task, facts.id)
         updates, optimizer = self._chain.local_update(
-            grads, state.opt_state, state.params
+            grads, state.opt_state, state.params, facts
         )
-        call = Call(updates, algorithm, state.params, inputs.facts, *place)
-        result = self._method.alone(call, self._gradient_fns(samples, client))
+        call = Call(updates, algorithm, state.params, facts, *place)
+        result = self._method.alone(call, self._gradient_fns(samples, facts))
         opt_state = self._chain.join(optimizer, result.state)
         state = state._replace(params=result.params, opt_state=opt_state)
         if task is not None:
@@ -215,6 +216,7 @@ class Round:
         facts: ClientFacts,
         number: jax.Array,
         steps: jax.Array,
+        kept: Tree = None,
     ) -> Outcome:
         """Let the cohort finish its last steps, in which the algorithm exchanges.
 
@@ -224,8 +226,10 @@ class Round:
             facts: [m].
             number: [] int, the round's.
             steps: [m] int, each client's steps in the round.
+            kept: the old models of late clients, unless ``facts`` have their lags.
         """
         roles = self._roles
+        facts = versions.with_lag(kept, server.params, facts)
 
         def last_step(handover: Handover, facts: ClientFacts, steps: jax.Array):
             state = merge(server, handover.state)
@@ -236,7 +240,7 @@ class Round:
             call = Call(
                 updates, algorithm, state.params, facts, number, steps - 1, steps
             )
-            fns = self._gradient_fns(handover.samples, facts.id, is_mapped=True)
+            fns = self._gradient_fns(handover.samples, facts, is_mapped=True)
             result = self._method.together(call, fns)
             opt_state = self._chain.join(optimizer, result.state)
             state = state._replace(params=result.params, opt_state=opt_state)
@@ -271,7 +275,7 @@ class Round:
         return jax.custom_batching.sequential_vmap(gradient) if is_mapped else gradient
 
     def _gradient_fns(
-        self, samples: Samples | None, client: ArrayLike, *, is_mapped: bool = False
+        self, samples: Samples | None, facts: ClientFacts, *, is_mapped: bool = False
     ) -> GradientFns:
         if samples is None:  # the step may name them, but does not call them
             return STAND_INS
@@ -279,7 +283,7 @@ class Round:
         def on(rows: Tree, parts: int) -> Callable[[optax.Params], optax.Updates]:
             gradient = self._gradient(parts, is_mapped=is_mapped)
             return lambda x: self._chain.prepare(
-                gradient(x, rows, samples.task, client)[1]
+                gradient(true_model(x, facts), rows, samples.task, facts.id)[1]
             )
 
         whole = samples.batch if samples.whole is None else samples.whole

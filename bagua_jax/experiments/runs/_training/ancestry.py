@@ -313,6 +313,7 @@ def convert(
             state = jax.jit(clients.roles.arrange)(plain._make(state))
         elif clients:
             state = jax.jit(clients.roles.arrange)(started(ancestor, run, task))
+            state = state._replace(versions=like.versions)
             clients.begin(state)
         elif run.start_from:
             state = started(ancestor, run, task)

@@ -13,6 +13,7 @@ from jax.sharding import Mesh
 from bagua_jax import Workers, processes
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run, names
+from bagua_jax.experiments.config._timeline import SECONDS
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     Diverged,
@@ -171,6 +172,9 @@ class Member:
         self, records: list[dict[str, Any]], stretch: Mapping[str, Any] | None = None
     ) -> None:
         """Write the metrics of a group of steps, and how long the steps took."""
+        if timeline := self.run._timeline:
+            for record in records:
+                record[SECONDS] = float(timeline.seconds[record["step"]])
         if processes.is_first():
             self._journals[METRICS].append(records)
             if stretch:

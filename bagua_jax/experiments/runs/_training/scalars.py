@@ -60,6 +60,10 @@ def _constants(run: Run) -> dict[str, Any]:
     fields = dict(fields_of(run)) | dict.fromkeys(of(run), "a number")
     facts = run.identity | {"seed": None, "optimizer": None}
     facts["algorithm"] = run.label, run.algorithm.name, run.algorithm.may_diverge
+    if run.algorithm._wait:
+        facts["wait"] = run.algorithm._wait
+    if run.seconds and any(place[-2:] == ("learning_rate", "name") for place in fields):
+        facts["steps"] = run.steps  # a schedule spans them, and seeds differ in them
     return facts | {".".join(place): value for place, value in fields.items()}
 
 

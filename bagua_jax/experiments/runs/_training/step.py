@@ -15,7 +15,7 @@ from bagua_jax import (
 )
 from bagua_jax._internal import replication
 from bagua_jax._internal.extra_args import extra_args
-from bagua_jax._internal.local_steps import Briefing, ClientFacts
+from bagua_jax._internal.local_steps import Briefing, ClientFacts, true_model
 from bagua_jax._internal.workarounds import differences, fusion
 from bagua_jax.compressors import numerics
 from bagua_jax.experiments.config import Run, _building, catalog
@@ -133,7 +133,8 @@ def functions(
         whole = batch if whole is None else whole
         before = state.task if gradients.is_stateful(task) else None
         worker = None if before is None else replication.axis_index(axis_name)
-        loss, grads, after = compute(state.params, batch, before, worker)
+        model = functools.partial(true_model, facts=facts)
+        loss, grads, after = compute(model(state.params), batch, before, worker)
         is_finite, in_a_row = jnp.ones([], bool), jnp.zeros([], jnp.int32)
         if skips:
             # A NaN or infinite loss can have a finite gradient. Set the gradient to
@@ -144,8 +145,8 @@ def functions(
             finite = [numerics.all_finite(g) for g in jax.tree.leaves(grads)]
             is_finite = jnp.stack(finite).all()
         extra = extra_args(
-            lambda params: compute(params, batch, before, worker)[1],
-            lambda params: compute_whole(params, whole, before, worker)[1],
+            lambda params: compute(model(params), batch, before, worker)[1],
+            lambda params: compute_whole(model(params), whole, before, worker)[1],
         )
         briefing = Briefing(facts=facts, population=run.workers, seed=run.seed)
         if facts:
@@ -165,6 +166,9 @@ def functions(
         if skips:  # the statistics of a skipped batch may not be finite
             keep = functools.partial(jnp.where, in_a_row > 0)
             after = after._replace(model=jax.tree.map(keep, before.model, after.model))
+        if facts and facts.tick:  # in other ticks the worker takes no batch
+            model_now = optax.tree.where(facts.tick.begins, after.model, before.model)
+            after = after._replace(model=model_now)
         return StatefulTrainState(params, opt_state, after), report
 
     return init, step

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal import debugging
-from bagua_jax._internal.local_steps import ClientFacts
+from bagua_jax._internal.local_steps import ClientFacts, Job, Tick
 from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments._data.feed import Feed, feed
 from bagua_jax.experiments.config import Run, _building, _server
@@ -63,7 +63,11 @@ class Source(NamedTuple):
         length = self.period or 1
         number, position = divmod(self.counter + step, length)
         skipped = (self.feed.first - self.counter) // length
-        return cohorts.of_round(self.run, skipped + number), position
+        return cohorts.of_round(self.run, number, skipped), position
+
+    def position(self, step: int) -> int:
+        """Return only the position; unlike a cohort, it exists after the last step."""
+        return (self.counter + step) % (self.period or 1)
 
     def facts(self, step: int) -> ClientFacts:
         """Return the facts [m] of the workers that take the step after ``step``."""
@@ -71,7 +75,25 @@ class Source(NamedTuple):
         sizes = self.feed.sizes[who]
         weights = sizes / sizes.mean() if self.run._is_by_size else None
         numbers = dict.fromkeys(self.needs.records, np.full(len(who), np.nan))
-        return ClientFacts(who, sizes, weights, {**numbers})
+        return ClientFacts(
+            who, sizes, weights, {**numbers}, self._job(step), self._tick(step)
+        )
+
+    def _job(self, step: int) -> Job | None:
+        line = self.run._timeline
+        if line is None or line.source is None:
+            return None
+        assert line.staleness is not None and line.target is not None
+        k = step // line.period
+        return Job(
+            line.staleness[k], line.source[k], line.target[k].repeat(self.run.taking)
+        )
+
+    def _tick(self, step: int) -> Tick | None:
+        line = self.run._timeline
+        if line is None or line.ends is None:
+            return None
+        return Tick(begins=line.ends[step - 1] | (step == 0), ends=line.ends[step])
 
     def turn(self, step: int) -> Turn:
         """Return the step after ``step``, with sample indices in place of a batch."""
@@ -91,7 +113,8 @@ class Source(NamedTuple):
         return _inputs(self.feed.batch(step, clients), whole, facts)
 
     def _needed_facts(self, step: int) -> ClientFacts | None:
-        return self.facts(step) if self.needs.reads or self.needs.records else None
+        is_read = self.needs.reads or self.needs.records or self.run.algorithm._wait
+        return self.facts(step) if is_read else None
 
     @property
     def is_shared(self) -> bool:

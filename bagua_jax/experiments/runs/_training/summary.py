@@ -11,6 +11,7 @@ from bagua_jax import processes
 from bagua_jax.experiments._data.feed import Feed
 from bagua_jax.experiments.config import Run, _building, _server
 from bagua_jax.experiments.runs import _series
+from bagua_jax.experiments.runs._clock import accounts
 from bagua_jax.experiments.runs._federated import Population, costs
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
@@ -107,6 +108,7 @@ def summarize(
         "processor": machine.processor(),
         "devices": jax.devices()[0].device_kind,
     }
+    summary = accounts.added(run, summary)
     return summary, {name: journal.mark for name, journal in journals.items()}
 
 

@@ -30,7 +30,7 @@ from bagua_jax.experiments.config import (
     catalog,
     names,
 )
-from bagua_jax.experiments.runs import _federated
+from bagua_jax.experiments.runs import _clock, _federated
 from bagua_jax.experiments.runs._files.traces import LOADER, Trace
 from bagua_jax.experiments.runs._training import (
     float64,
@@ -58,11 +58,16 @@ def of(run: Run, task: Task, data: Data, arrays: Exact | None = None) -> Trace:
     """Digest a run, in the present precision; errors are those of its training."""
     task = _from_loss.as_digested(task)
     with warnings.catch_warnings(action="ignore"), jax.disable_jit(False):
-        run = _building.endless(run) if run.resume_from else run
+        run = _clock.timed(run)
+        run = _building.endless(run) if run.resume_from or run.seconds else run
         source = stepping.source_of(run, task, data)
         program = _shared_program(
             run, task, _inputs_of(source), precision.shapes(data.test)
         )
+    if line := run._timeline:  # a user's `slowdown` is in no traced program
+        events = (x for x in (line.seconds, line.who, line.ends) if x is not None)
+        method = digests.of_values(program.method, *map(digests.of_array, events))
+        program = dataclasses.replace(program, method=method)
     arrays = arrays or _fingerprint.exact(data)
     feed = source.feed
     order = np.concatenate(feed.members), feed.sizes, feed.indices(0, [0])
@@ -212,6 +217,9 @@ def _of_method(
         return first, jax.jit(step)(first, inputs)
 
     params = jax.eval_shape(task.init, jax.random.key(0))
+    if (facts := inputs.facts) and facts.job:
+        job = facts.job._replace(lag=params)
+        inputs = inputs._replace(facts=facts._replace(job=job))
     numbers = [_ANY[name] for _, name in places]
     digest, (state, _) = _digest(run, whole, (numbers, params, inputs), declared)
     return digest, state

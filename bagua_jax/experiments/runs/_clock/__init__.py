@@ -1,0 +1,35 @@
+"""Runs with ``step_seconds``, whose workers have simulated clocks.
+
+No trained value changes who is heard when. So a run gets its timeline before training,
+and the ordinary loop reads cohorts and times from it.
+"""
+
+import copy
+
+from bagua_jax.experiments.config import ExperimentConfig, Run, catalog
+
+
+def resolve(config: ExperimentConfig) -> tuple[Run, ...]:
+    """Make the checked runs of a config, as ``catalog.resolve`` does, and time them."""
+    runs = tuple(map(timed, catalog.resolve(config)))
+    for run in runs:
+        if run.seconds:  # its schedules and warm-ups must fit the steps
+            catalog.try_out(run)
+    return runs
+
+
+def timed(run: Run) -> Run:
+    """Give a run its timeline, and the steps that fit into its ``seconds``.
+
+    Raises:
+        ConfigError: if the clock cannot simulate the run, or it is too short or long.
+    """
+    if run.step_seconds is None or run._timeline:
+        return run
+    # Other runs start sooner without `virtual`.
+    from bagua_jax.experiments.runs._clock import timelines
+
+    timeline = timelines.of(run)
+    run = copy.copy(run)  # it keeps its folder
+    vars(run).update(_timeline=timeline, steps=timeline.steps)
+    return run

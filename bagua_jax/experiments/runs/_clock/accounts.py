@@ -1,0 +1,62 @@
+"""What a clock adds to the summary of a run."""
+
+from typing import Any
+
+import numpy as np
+
+from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config._timeline import SECONDS
+from bagua_jax.experiments.runs import _timetable
+
+NAMES = (
+    SECONDS,
+    "clock/staleness_mean",
+    "clock/staleness_max",
+    "clock/jobs",
+    "clock/unused_jobs",
+    "clock/unheard_workers",
+)
+
+
+def added(run: Run, summary: dict[str, Any]) -> dict[str, Any]:
+    """Add :data:`NAMES`, and correct the costs that do not follow from the steps."""
+    if (timeline := run._timeline) is None:
+        return summary
+    steps = max(1, summary["steps"])
+    rounds = -(-steps // timeline.period)
+    used = started = rounds * run.taking
+    heard = run.workers
+    late = np.zeros(1) if timeline.staleness is None else timeline.staleness[:rounds]
+    if timeline.who is not None and timeline.started is not None:
+        started = int(timeline.started[rounds - 1])
+        heard = len(np.unique(timeline.who[:rounds]))
+        summary = _with_more_downloads(summary, started / used)
+    elif timeline.ends is not None:
+        ends = timeline.ends[:steps]
+        late = late[ends]
+        used = int(ends.sum())
+        started = used + int((~ends[-1]).sum())
+        heard = int(ends.any(0).sum())
+        summary = summary | {"epochs": summary["epochs"] * float(ends.mean())}
+    numbers = (
+        float(timeline.seconds[summary["steps"]]),
+        float(late.sum() / max(1, late.size)),
+        int(late.max(initial=0)),
+        started,
+        started - used,
+        run.workers - heard,
+    )
+    return summary | dict(zip(NAMES, numbers, strict=True))
+
+
+def _with_more_downloads(summary: dict[str, Any], factor: float) -> dict[str, Any]:
+    """Count the models that unused jobs have received, evenly over the run."""
+    more = {
+        name: size * factor
+        for name, size in summary.items()
+        if name.endswith("downlink_bytes_per_worker") and size
+    }
+    if sizes := summary.get(_timetable.KEY, {}).get("downlink_bytes"):
+        of_kinds = {"downlink_bytes": [size * factor for size in sizes]}
+        more[_timetable.KEY] = summary[_timetable.KEY] | of_kinds
+    return summary | more

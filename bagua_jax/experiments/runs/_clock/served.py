@@ -1,0 +1,117 @@
+"""The timeline of a server and its clients."""
+
+import array
+import dataclasses
+import itertools
+from collections.abc import Iterator
+
+import numpy as np
+
+from bagua_jax import virtual
+from bagua_jax.experiments._data import cohorts
+from bagua_jax.experiments._data.feed import Feed
+from bagua_jax.experiments.config import (
+    ConfigError,
+    Run,
+    _building,
+    _participation,
+    _server,
+)
+from bagua_jax.experiments.config._timeline import Timeline
+from bagua_jax.experiments.config._waiting import Buffer
+from bagua_jax.experiments.runs._clock import limits
+from bagua_jax.experiments.runs._clock.speeds import Speeds, on_link
+from bagua_jax.experiments.runs._federated import costs
+from bagua_jax.experiments.runs._training.links import link_facts
+from bagua_jax.experiments.runs._training.needs import model_shapes
+from bagua_jax.experiments.tasks import Task
+from bagua_jax.experiments.tasks.data import generator
+from bagua_jax.virtual._waiting import SECOND, Update, with_a_server
+
+_SAMPLE = 50_000  # jobs from which the length of a whole timeline is estimated
+
+
+def timeline(run: Run, task: Task, data: Feed, speeds: Speeds) -> Timeline:
+    """Schedule a run's jobs. Without ``wait``, each update needs its whole cohort."""
+    period = _building.period(run)
+    steps = np.full(run.workers, period)
+    if run._is_by_rounds:
+        steps = data.local_steps(slice(None))
+    travel = _travel(run, task)
+    running = _participation.read(run.participation, run.workers).taking
+    updates = with_a_server(
+        lambda worker: travel + speeds.of_job(worker, steps[worker]),
+        _queue(run),
+        workers=run.workers,
+        running=running,
+        **(run._buffer or Buffer(running, max_staleness=0)).given(),
+    )
+    schedule, started = _until_the_end(run, updates, -(-run.steps // period))
+    length = min(run.steps, len(started) * period)
+    limits.require_short(run, length, "steps")
+    made = Timeline(
+        seconds=np.r_[0, schedule.time][np.arange(length + 1) // period],
+        period=period,
+        who=schedule.worker,
+        started=started,
+        staleness=schedule.staleness.astype(np.int32),
+    )
+    if not run._has_late_clients:
+        return made
+    table = virtual.turns(schedule)
+    target = np.insert(table.target[:-1, 0], 0, 0)  # the first model is in slot 0
+    target[target == table.slots] = -1
+    return dataclasses.replace(made, source=table.source[:, 0], target=target)
+
+
+def _queue(run: Run) -> Iterator[int]:
+    """Yield the clients that ``participation`` invites, one by one."""
+    if _participation.read(run.participation, run.workers).is_cyclic:
+        yield from itertools.cycle(range(run.workers))
+    for number in itertools.count():
+        rng = generator(run.seed, "queue", number)
+        yield from rng.permutation(cohorts.invited(run, number)).tolist()
+
+
+def _travel(run: Run, task: Task) -> int:
+    """Return the time of a job's two messages, by their counted bytes."""
+    if not run.link:
+        return 0
+    if run.algorithm.arguments.get("warmup_steps"):
+        facts = link_facts(_server.of_cohort(run), task, model_shapes(run, task))
+        if facts["warmup_uplink_bytes_per_worker"] != facts["uplink_bytes_per_worker"]:
+            raise ConfigError(
+                f"link: all jobs of a server need the same bytes, and {run.label} "
+                "sends others in its warm-up. Write warmup_steps: 0, or remove link."
+            )
+    parts = costs.before_training(run, task)
+    return sum(
+        on_link(run, sum(parts[link].values()) if link in parts else None)
+        for link in ("uplink", "downlink")
+    )
+
+
+def _until_the_end(
+    run: Run, updates: Iterator[Update], rounds: int
+) -> tuple[virtual.Schedule, np.ndarray]:
+    """Return the updates of a run, and the jobs that have begun before each."""
+    end = limits.end_of(run)
+    times = array.array("d")
+    started = array.array("q")
+    messages = array.array("i")
+    for update in itertools.islice(updates, rounds):
+        if not times:
+            limits.require_in_time(run, update.time)
+        if update.time > end:
+            break
+        times.append(update.time / SECOND)
+        started.append(update.started)
+        for message in update.messages:
+            messages.extend((message.worker, message.job, message.version))
+        if update.started > _SAMPLE:
+            done = update.time / end if run.seconds else len(times) / rounds
+            limits.require_short(run, update.started / done, "jobs")
+    who, job, version = np.moveaxis(np.reshape(messages, (len(times), -1, 3)), 2, 0)
+    weight = np.full(who.shape, 1 / run.taking, np.float32)
+    schedule = virtual.Schedule(np.array(times), who, job, version, weight)
+    return schedule, np.array(started)

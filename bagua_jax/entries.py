@@ -70,12 +70,22 @@ class Sampling(NamedTuple):
 
     The algorithm runs on the round's workers alone, and must leave their models equal.
     Each worker keeps the worker-local fields of the state until its next round, except
-    for those that are named here. See docs/federated.md.
+    for those that are named here. See docs/federated.md. A client's fields have the
+    same first value on all clients.
+
+    A run checks after each round that the model and the server's fields are equal on
+    all clients. It skips 16-bit parameters, because each client rounds them. It also
+    skips fields that do not affect the model, unless the method records numbers.
+
+    No link counts a field that never changes, a field that is the model itself, or a
+    mean that reaches only ``client.record``.
 
     Attributes:
         server: fields that are equal on all workers, and pass from round to round.
         means: fields that hold the mean of another field over all workers, as
             ``{"mean_tracker": "tracker"}``. After a round they include the absent ones.
+            They need not be in ``server`` too. The other field counts in the uplink,
+            unless the step itself updates the mean from its messages.
         unless: arguments of the algorithm that rule out sampling if they are set.
     """
 

@@ -51,7 +51,13 @@ class Client:
 
     A step gets it if it has a parameter ``client``; see docs/federated.md. Values are
     numbers or scalar arrays. Outside of a config's run, the workers are all clients,
-    and each has size and weight 1.
+    and each has size and weight 1. The step gets it inside ``optax.chain`` or a wrapper
+    too.
+
+    With ``local_epochs``, a step may communicate or call ``worker_key`` only inside
+    :meth:`at_end`. Its argument ``local_steps`` stands for :attr:`steps` in arithmetic;
+    using it as a Python number, or comparing a counter with it, is refused. A recorded
+    number is averaged over the steps of the round that record it, unless it is a link.
 
     Attributes:
         count: [] int32, the argument of the optimizer's schedule: the earlier steps, or

@@ -19,8 +19,14 @@ _MAX_SHARES = 2 * 10**7  # random numbers in all draws: a few seconds
 def split(run: Conditions, data: Data) -> list[np.ndarray]:
     """Return the indices of each client's samples, by the config's ``sharding``.
 
+    ``dirichlet_classes`` gives no more to a client that has its even share of all
+    samples. It draws again until all clients have 10 samples, up to 1,000 times.
+    For equal parts, ``libsvm`` repeats a few samples at half weight instead of leaving
+    some out, so its ``data.train`` has more rows than its file.
+
     Raises:
-        ConfigError: if the data cannot be split so, or a custom split is not valid.
+        ConfigError: if the data cannot be split so, or a custom split has an empty
+            client, a wrong number of clients, or an index out of range.
     """
     rule, number = _sharding.read(run.sharding)
     labels, n = np.asarray(data.labels), run.workers

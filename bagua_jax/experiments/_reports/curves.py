@@ -1,11 +1,14 @@
 """Curves of runs: smoothing, thinning, and their costs in bytes and seconds."""
 
+import itertools
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from bagua_jax.experiments._reports import direction
+from bagua_jax.experiments.runs import _series
 from bagua_jax.experiments.runs.finished import Finished
 
 _SPELLED_OUT = {
@@ -15,7 +18,9 @@ _SPELLED_OUT = {
 }
 
 
-def trailing_median(values: np.ndarray, share: float = 0.05) -> np.ndarray:
+def trailing_median(
+    values: np.ndarray, share: float = 0.05, *, at: np.ndarray | None = None
+) -> np.ndarray:
     """Smooth a curve with a median over past values.
 
     Each value becomes the median of the last ``share`` of all values so far. The window
@@ -24,17 +29,19 @@ def trailing_median(values: np.ndarray, share: float = 0.05) -> np.ndarray:
     Args:
         values: [k], one per step, from the first step on.
         share: size of the window relative to the number of steps so far, in (0, 1].
+        at: the indices of the medians to return; by default all. Each costs a sort.
 
     Example:
         >>> trailing_median(np.array([8.0, 4.0, 9.0, 2.0]), share=0.75).tolist()
         [8.0, 6.0, 6.5, 4.0]
     """
-    sizes = np.maximum(1, np.round(share * np.arange(1, len(values) + 1)).astype(int))
+    ends = 1 + (np.arange(len(values)) if at is None else at)
     medians = []
-    for size in np.unique(sizes):  # all windows of one size at once
-        starts = np.flatnonzero(sizes == size) + 1 - size
-        windows = np.lib.stride_tricks.sliding_window_view(values, size)
-        medians.extend(np.median(windows[starts], axis=1))
+    for end in ends.tolist():  # np.median takes 30 µs for even the shortest window
+        size = max(1, round(share * end))
+        window = np.sort(values[end - size : end])
+        middle = (window.item(size // 2) + window.item((size - 1) // 2)) / 2
+        medians.append(math.nan if math.isnan(window[-1]) else middle)
     return np.array(medians)
 
 
@@ -57,6 +64,37 @@ def thinned(count: int, most: int = 400) -> np.ndarray:
     even = np.linspace(0, count - 1, most // 2)
     early = np.geomspace(1, count, most // 2) - 1
     return np.unique(np.round(np.concatenate([even, early])).astype(int))
+
+
+def visible(values: np.ndarray, columns: int = 1000) -> np.ndarray:
+    """Choose the points that give a long curve its outline, with every spike.
+
+    They are the lowest and the highest point between each two that :func:`thinned`
+    keeps, so they suit linear and logarithmic axes.
+
+    Args:
+        values: [k], or [curves, k] for curves that share their points. NaN is a gap.
+        columns: about the number of such stretches. Twice as many points are all kept.
+
+    Returns:
+        Their indices in ascending order, with the first and the last point.
+
+    Example:
+        >>> kept = visible(1.0 * (np.arange(100_000) == 77_777))
+        >>> len(kept) <= 2000, 77_777 in kept
+        (True, True)
+    """
+    count = values.shape[-1]
+    if count <= 2 * columns:
+        return np.arange(count)
+    starts = thinned(count, columns)
+    lengths = np.diff(starts, append=count)
+    kept = [np.array([0, count - 1])]
+    for curve, extreme in itertools.product(np.atleast_2d(values), (np.fmin, np.fmax)):
+        is_extreme = curve == extreme.reduceat(curve, starts).repeat(lengths)
+        places = np.where(is_extreme, np.arange(count), count - 1)
+        kept.append(np.minimum.reduceat(places, starts))
+    return np.unique(np.concatenate(kept))
 
 
 def cumulative(steps: np.ndarray, facts: Mapping[str, Any]) -> np.ndarray:
@@ -127,11 +165,11 @@ def ended_above(run: Finished) -> str:
         >>> ended_above(Finished(None, {}, {"diverged": False}, lines, [], None))
         'ended above its first loss (8, first 2): lower the learning rate'
     """
-    losses = [r["train/loss"] for r in run.metrics if r.get("train/loss") is not None]
+    _, losses = _series.curve(run.metrics, "train/loss")
     if run.summary.get("diverged") or len(losses) < 2:
         return ""
     first, last = losses[0], float(np.mean(losses[1:][-10:]))
-    evals = [r for r in run.metrics if any(k.startswith("eval/") for k in r)]
+    evals = _series.evaluations(run.metrics)
     errors = [k for r in evals[:1] for k in r if "eval/" in k and direction.sign(k) < 0]
     tested = [r[errors[0]] for r in evals if errors and errors[0] in r]
     if last <= first or (len(tested) > 1 and tested[-1] <= tested[0]):

@@ -1,19 +1,22 @@
-"""Draw the figures of a run at the same time, each in a process without jax."""
+"""The default figures of an experiment: its training loss and its first metric."""
 
-import contextlib
 import math
-import pickle
-import subprocess
-import sys
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from bagua_jax.experiments._reports import figures
 from bagua_jax.experiments._reports.figures import drawable
+
+# At the resolution of its file, a text is measured only once.
+_SETTINGS = {"figure.constrained_layout.use": False, "figure.dpi": 150}
+_SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
+_ABOVE_INCHES = 0.6  # the titles of the figure and of a panel
+_BELOW_INCHES = 0.55  # ticks and a label
+_LEFT_INCHES = 0.05
+_RIGHT_INCHES = 0.25  # half the label of a last tick
 
 
 class Curve(NamedTuple):
@@ -53,7 +56,7 @@ class Figure(NamedTuple):
 
     def draw(self) -> None:
         """Write the files."""
-        with figures.styled():
+        with figures.styled(_SETTINGS):
             figure, panels = figures.subplots(1, 2)
             columns = figures.legend_columns([c.label for c in self.curves], figure)
             rows = math.ceil(len(self.curves) / columns)
@@ -69,31 +72,52 @@ class Figure(NamedTuple):
                 if "bytes" in self.axis:
                     figures.scale_bytes(panel)
                 figures.scale_losses(panel, name)
-            panels[0].set_title("Mean loss of the workers, with its running median")
-            panels[1].set_title("Evaluation of the averaged model")
+                _simplify_ticks(panel)
+            panels[0].set_title(
+                "Mean loss of the workers, with its running median", y=1
+            )
+            panels[1].set_title("Evaluation of the averaged model", y=1)
             figure.suptitle(drawable(self.title), fontsize=10)
-            figure.legend(loc="outside lower center", ncols=columns)
+            _arrange(figure, figure.legend(loc="lower center", ncols=columns))
             for path in self.paths:
                 figure.savefig(path)
-                # Reuse this layout for the next file format.
-                figure.set_layout_engine(None)
 
 
-_CHILD_SCRIPT = "import pickle, sys; pickle.load(sys.stdin.buffer).draw()"
+def _arrange(figure: Any, legend: Any) -> None:
+    """Fit two panels between their texts; matplotlib's layouts triple the time."""
+    width, height = figure.get_size_inches()
+    bottom = legend.get_window_extent().y1 / figure.dpi + _BELOW_INCHES
+    for k, panel in enumerate(figure.axes):
+        labels = (panel.bbox.x0 - panel.yaxis.get_tightbbox().x0) / figure.dpi
+        left = k * width / 2 + labels + _LEFT_INCHES
+        right = (k + 1) * width / 2 - _RIGHT_INCHES
+        inches = left, bottom, right - left, height - _ABOVE_INCHES - bottom
+        panel.set_position(np.divide(inches, [width, height] * 2))
+
+
+def _simplify_ticks(panel: Any) -> None:
+    """Spare a panel its minor ticks and its formulas, which take half of its time."""
+    from matplotlib import ticker
+
+    panel.minorticks_off()
+    if isinstance(panel.yaxis.get_major_formatter(), ticker.LogFormatter):
+        panel.yaxis.set_major_formatter(lambda y, _: _scientific(y))
+        panel.tick_params("y", labelfontfamily="DejaVu Sans")  # it has superscripts
+
+
+def _scientific(number: float) -> str:
+    """Write a power of ten, and any other number as usual.
+
+    >>> _scientific(1e-12), _scientific(0.002)
+    ('10⁻¹²', '0.002')
+    """
+    digits, _, exponent = f"{number:e}".partition("e")
+    if float(digits) != 1:
+        return f"{number:g}"
+    return "10" + str(int(exponent)).translate(_SUPERSCRIPTS)
 
 
 def draw_all(first: Figure, others: Sequence[Figure]) -> None:
-    """Draw one figure in this process, and each other figure in its own process."""
-    with contextlib.ExitStack() as stack:
-        children = []
-        for figure in others:
-            with tempfile.TemporaryFile() as file:
-                pickle.dump(figure, file)
-                file.seek(0)
-                command = [sys.executable, "-P", "-c", _CHILD_SCRIPT]
-                child = subprocess.Popen(command, stdin=file, stderr=subprocess.DEVNULL)
-            children.append(stack.enter_context(child))
-        first.draw()
-    for figure, child in zip(others, children, strict=True):
-        if child.returncode:
-            figure.draw()  # retry in this process, so that the error is raised here
+    """Draw the figures in turn; another process would take longer to start."""
+    for figure in first, *others:
+        figure.draw()

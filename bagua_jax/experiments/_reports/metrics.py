@@ -9,7 +9,7 @@ from typing import Any
 
 from bagua_jax.experiments._reports import direction, percent
 from bagua_jax.experiments.config.messages import ConfigError, unknown
-from bagua_jax.experiments.runs import _undefined
+from bagua_jax.experiments.runs import _series, _undefined
 from bagua_jax.experiments.runs.finished import Finished
 
 TRAINING_LOSS = "training_loss"
@@ -76,7 +76,11 @@ def find(runs: Sequence[Finished], name: str, better: str = "auto") -> Metric:
 
 def _last_numbers(run: Finished) -> dict[str, Any]:
     """Return the final value of each number; of the training loss, a mean of ten."""
-    last = {key: x for record in run.metrics for key, x in record.items() if "/" in key}
+    last = {
+        key: next(record[key] for record in reversed(run.metrics) if key in record)
+        for key in _series.names(run.metrics)
+        if "/" in key
+    }
     last |= (run.summary["wire"] or {}) | run.summary
     if "train/loss_last_10" in last:
         last[_LOSS] = last.pop("train/loss_last_10")
@@ -174,6 +178,8 @@ def _of_task(runs: Sequence[Finished], name: str, others: Sequence[str]) -> str:
 def _with_worker_metric(run: Finished, key: str) -> Finished:
     """Add a metric of the workers' own models to a run whose workers share a model."""
     plain, _, statistic = key.rpartition("_worker_")
+    if statistic not in ("mean", "min", "max"):
+        return run
     has_one_model = (
         run.summary.get("consensus/distance_sq") == 0
         and run.settings.get("eval_workers", True)
@@ -181,7 +187,7 @@ def _with_worker_metric(run: Finished, key: str) -> Finished:
         == run.summary.get(f"{plain}_worker_max")
         and not any(record.get("consensus/distance_sq") for record in run.metrics)
     )
-    if statistic not in ("mean", "min", "max") or not has_one_model:
+    if not has_one_model:
         return run
     summary, *records = (
         own | {key: own.get(key, own[plain])} if plain in own else own

@@ -11,6 +11,7 @@ from rich.text import Text
 from bagua_jax.experiments._reports import clock as clocks
 from bagua_jax.experiments._reports import (
     colors,
+    drawn,
     page,
     percent,
     ranking,
@@ -24,6 +25,7 @@ from bagua_jax.experiments._reports.curves import (
     cumulative,
     ended_above,
     trailing_median,
+    visible,
     words,
 )
 from bagua_jax.experiments._reports.loss_figures import Curve, Figure, draw_all
@@ -39,6 +41,7 @@ from bagua_jax.experiments.config import (
     _server,
     claims,
 )
+from bagua_jax.experiments.runs import _series
 from bagua_jax.experiments.runs._files import folders, integrity
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
@@ -139,16 +142,23 @@ def _write_all(
     everything = [r.found for r in results]
     everything += [left.found for left in compared.left_out if left.found]
     colors.of_labels([r.found for r in results], keep=True)
-    page.write(everything, folder / "report.html")  # reads the claims in results.json
+    files = drawn.Files(folder, everything)  # the page has the claims of results.json
+    files.page(lambda path: page.write(everything, path))
     console.print(f"Open {folder / 'report.html'} in a browser.", soft_wrap=True)
     names = ["results.json", "report.html"]
     if figures:
         for line in result_tables.few_evaluations([r.found for r in results]):
             console.print(line, soft_wrap=True)
-        console.print("Drawing figures (--no-figures skips them) ...", style="dim")
-        names += [
-            p.name for p in _draw_figures(config, title, results, folder, seconds)
+
+        def draw() -> list[Path]:
+            console.print("Drawing figures (--no-figures skips them) ...", style="dim")
+            return _draw_figures(config, title, results, folder, seconds)
+
+        times = [
+            x if x is None else integrity.check_of(x.tobytes())
+            for x in seconds.values()
         ]
+        names += files.figures("losses", draw, title, config.rounds, times)
     console.print(f"In {folder}: {', '.join(names)}", soft_wrap=True)
 
 
@@ -406,14 +416,13 @@ def _make_curve(
     result: Result, style: int, axis: str, metric: str, seconds: np.ndarray | None
 ) -> Curve:
     summary, lines = result.found.summary, result.found.metrics
-    trained = [line for line in lines if "train/loss" in line]
-    evals = [line for line in lines if f"eval/{metric}" in line]
-    losses = np.array([line["train/loss"] for line in trained])
-    values = [line[f"eval/{metric}"] for line in evals]
-    steps, at = (np.array([x["step"] for x in part]) for part in (trained, evals))
+    steps, losses = _series.curve(lines, "train/loss")
+    at, values = _series.curve(lines, f"eval/{metric}")
     if summary.get("diverged"):  # large values would hide the other curves
         bounded = np.logical_and.accumulate(np.abs(losses) <= 10 * np.abs(losses[:1]))
         losses, steps = losses[bounded], steps[bounded]
+    shown = visible(losses)
+    steps = steps[shown]
     if axis == "bytes":
         sent = _bytes_per_step(result.found)
         # Runs without counted traffic are not plotted against bytes.
@@ -426,5 +435,6 @@ def _make_curve(
     # Skip the evaluation at step 0 on the bytes axis, which is logarithmic and has no
     # 0. Also skip it if the metric is accuracy.
     first = int(axis == "bytes" or metric == "accuracy")
-    points = np.array([steps, losses, trailing_median(losses)])
-    return Curve(result.label, style, points, np.array([at, values], float)[:, first:])
+    trained = np.array([steps, losses[shown], trailing_median(losses, at=shown)])
+    judged = np.array([at, values], float)[:, first:]
+    return Curve(result.label, style, trained, judged[:, visible(judged[1])])

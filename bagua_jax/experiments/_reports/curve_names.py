@@ -36,7 +36,14 @@ _NO_LOSS = {
 }
 NAMED_LOSS, ANY_LOSS = 2, 4
 """Ranks of :func:`loss_rank`: the last that is surely the main loss, and the last."""
-ROUNDS = "round", "rounds", "server_round", "comm_round", "communication_round"
+ROUNDS = (
+    "round",
+    "rounds",
+    "server_round",
+    "comm_round",
+    "communication_round",
+    "global_round",
+)
 _STEPS = (  # the best first
     *("global_step", "train_global_step", "trainer_global_step", "step", "steps"),
     *(

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._reports import curve_names as names
 from bagua_jax.experiments._reports import curve_repairs as repairs
+from bagua_jax.experiments._reports.curve_fields import Identity
 from bagua_jax.experiments._reports.curve_repairs import Points
 from bagua_jax.experiments.config.messages import quote
 
@@ -27,6 +28,7 @@ class Log(NamedTuple):
         finite_gradients: by step, whether the gradient's norm is finite; may be empty.
         is_trainer: whether the log is known to be of Hugging Face's Trainer.
         counts_rounds: whether its steps are communication rounds.
+        identity: what the columns of a table say about the run, if they name it.
     """
 
     series: dict[tuple[str, str], Points]
@@ -36,6 +38,7 @@ class Log(NamedTuple):
     finite_gradients: dict[int, bool]
     is_trainer: bool = False
     counts_rounds: bool = False
+    identity: Identity | None = None
 
     @classmethod
     def empty(cls) -> "Log":

@@ -12,6 +12,7 @@ import numpy as np
 
 from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
+from bagua_jax.experiments._reports import curve_fields
 from bagua_jax.experiments._reports import curve_names as names
 from bagua_jax.experiments._reports import curve_records as json_logs
 from bagua_jax.experiments._reports.curve_series import Log, Points, choose
@@ -49,14 +50,16 @@ def read_curves(path: Path) -> list[Finished]:
     ``seconds``. Only names or folders with a word such as val or test count as
     evaluations, unless there are none. An accuracy is a percentage if it exceeds 1, or
     if its name or the other accuracies show it. Runs are told apart by subfolders, by a
-    column ``run``, or by columns such as ``RUN - val/loss``.
+    column ``run``, or by columns such as ``RUN - val/loss``. A column ``seed`` has
+    seeds. If steps still repeat, a column such as ``alpha`` that gives each of its
+    values a whole curve is the field ``file.alpha``.
 
     Args:
         path: path of the table, of an event file, of a folder with event files, or of
             an output folder of Hugging Face's Trainer.
 
     Returns:
-        Runs without settings, labelled with their names, or that of the file or folder.
+        Runs without a config, labelled with their names, or that of the file or folder.
 
     Keras' events are converted to steps if it validated. An evaluation that counts
     epochs gets the last step that was logged before it. If TensorBoard's events
@@ -84,8 +87,10 @@ def read_curves(path: Path) -> list[Finished]:
     for label, log in logs.items():
         where = f"{path}, run {label}" if len(logs) > 1 else str(path)
         if series := choose(log, where):
-            label = label if label and len(logs) > 1 else own
+            identity = log.identity or curve_fields.Identity(label, {})
+            label = identity.label if identity.label and len(logs) > 1 else own
             found.append(_as_run(path, label, series, log.seconds, where))
+            found[-1].settings.update(identity.settings)
             if log.counts_rounds:
                 found[-1].summary["rounds"] = found[-1].summary["steps"]
         else:
@@ -192,9 +197,17 @@ def _read_table(path: Path) -> dict[str, Log]:
 
     download = _tag_of_download(path) if "value" in plain and not tags else ("", "")
 
+    fields = _fields(header, cells, step, [*runs, *tags, *splits, *data])
+    identities = {}
+
     def entries(row: list[str]) -> list[_Entry]:
         """Describe each value in a row."""
-        run = ", ".join(f"{'seed ' * (plain[i] == 'seed')}{row[i]}" for i in runs)
+        named, valued = ({plain[i]: row[i] for i in x} for x in (runs, fields))
+        run = ", ".join(
+            f"{plain[i]} {row[i]}" if i in fields or plain[i] == "seed" else row[i]
+            for i in (*runs, *fields)
+        )
+        identities[run] = curve_fields.identity(named, valued)
         split = names.parse(row[splits[0]])[0] if splits else ""
         found = []
         for i, name in enumerate(header):
@@ -209,11 +222,13 @@ def _read_table(path: Path) -> dict[str, Log]:
                 found.append((i, own or run, name, split if is_main else ""))
         return found
 
-    keys = [tuple(row[i] for i in (*runs, *tags, *splits, *data)) for row in cells]
+    keys = [
+        tuple(row[i] for i in (*runs, *fields, *tags, *splits, *data)) for row in cells
+    ]
     by_key = {
         key: entries(row) for key, row in dict(zip(keys, cells, strict=True)).items()
     }
-    sources = _sources(by_key, len(runs) + len(tags), len(splits))
+    sources = _sources(by_key, len(runs) + len(fields) + len(tags), len(splits))
     by_key = _named_by_data(by_key, keys, cells, sources)
     wanted, texts = _curves(header, [by_key[key] for key in keys], cells, lines)
     time = names.find_time(header)
@@ -269,9 +284,34 @@ def _read_table(path: Path) -> dict[str, Log]:
             finite_gradients=finite[run],
             is_trainer=is_trainer,
             counts_rounds=plain[step] in names.ROUNDS,
+            identity=identities.get(run),
         )
         for run, log in logs.items()
     } or {"": Log.empty()._replace(series=unknown)}
+
+
+def _fields(
+    header: Sequence[str],
+    cells: Sequence[Sequence[str]],
+    step: int,
+    keys: Sequence[int],
+) -> list[int]:
+    """Return the further columns without which curves would replace each other."""
+    others = [i for i in range(len(header)) if i not in (step, *keys)]
+    curves = [
+        i
+        for i in others
+        if _is_curve_name(header[i], "") or header[i].lower() == "value"
+    ]
+    if not curve_fields.repeats_steps(cells, [step, *keys], curves):
+        return []
+    return [
+        i
+        for i in others
+        if i not in curves
+        and not names.find_steps([header[i]])  # steps may start again in each epoch
+        and curve_fields.is_field(cells, i, step)
+    ]
 
 
 def _sources(keys: Iterable[_Key], start: int, splits: int) -> dict[_Key, str]:

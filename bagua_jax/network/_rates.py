@@ -22,6 +22,7 @@ def link_of(name: object) -> Link | None:
     """
     rate, at, delay = str(name).partition("@")
     rate = re.sub(r"(?i)bits?\s*$", "bit/s", rate)
+    rate = re.sub(r"(?i)(gbe|gige)\s*$", "Gbit/s", rate)
     bandwidth = _amount(rate, tabular.RATE)
     latency = _amount(delay, tabular.TIME) if at else LATENCY
     if 0 < bandwidth < math.inf and latency < math.inf:

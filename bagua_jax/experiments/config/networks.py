@@ -1,6 +1,7 @@
 """Find networks by the names that flags and configs use."""
 
 import dataclasses
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -9,11 +10,13 @@ import numpy as np
 
 from bagua_jax import network
 from bagua_jax.experiments.config import Conditions
-from bagua_jax.experiments.config.messages import ConfigError, unknown
+from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 from bagua_jax.network import _rates
 from bagua_jax.network.presets import _is_preset
 
 __all__ = ["network_between", "network_of"]
+
+_UNCLEAR_AMOUNT = re.compile(r"(?i)[\d.]+\s*[kmgt]?b?|\d+,\d.*")
 
 
 def network_of(
@@ -43,6 +46,13 @@ def network_of(
     """
     if not _is_preset(name) and not Path(name).is_file():
         what = "network (and no file of this name)"
+        if _UNCLEAR_AMOUNT.fullmatch(
+            name
+        ):  # a similar preset may be 1,000 times as fast
+            raise ConfigError(
+                f"{flag}: unknown {what} {quote(name)}. Write {_rates.FORMS}. The unit "
+                "may also be MB/s, and decimals follow a point, as in 2.5gbit."
+            )
         error = unknown(flag, name, network.PRESETS, what)
         raise ConfigError(f"{error} It may also be {_rates.FORMS}.")
     try:

@@ -30,9 +30,7 @@ Value = float | str
 def used(run: Finished) -> dict[str, Any]:
     """Return the settings of a run without its seed; every rate has the same key."""
     settings = {k: v for k, v in seeds.used_settings(run).items() if k != "seed"}
-    if "optimizer.name" in settings:
-        return settings
-    return {k.replace("algorithm.learning_rate", RATE): v for k, v in settings.items()}
+    return _fields.with_one_rate(settings)
 
 
 def is_within(field: str, section: str) -> bool:

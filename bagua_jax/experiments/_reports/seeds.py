@@ -8,8 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.runs import _fields
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 BASELINE = "gradient_allreduce"
@@ -92,15 +91,9 @@ def used_settings(run: Finished) -> dict[str, Any]:
     These are left out: an optimizer that the algorithm ignores, ``may_diverge``, and
     the algorithm's own seed, which equals the run's seed by default.
     """
-    try:
-        ignores = catalog.entry(run.settings["algorithm.name"]).is_optimizer
-    except (ConfigError, KeyError):  # a custom algorithm, or a curve from a file
-        ignores = False
+    settings = _fields.without_idle_optimizer(run.settings)
     return {
-        k: v
-        for k, v in run.settings.items()
-        if k not in ("algorithm.seed", _SET_BY_SWEEP)
-        and not (ignores and k.startswith("optimizer."))
+        k: x for k, x in settings.items() if k not in ("algorithm.seed", _SET_BY_SWEEP)
     }
 
 

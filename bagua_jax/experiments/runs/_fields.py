@@ -10,6 +10,7 @@ from bagua_jax.experiments.config import (
     _arithmetic,
     _formulas,
     _overrides,
+    catalog,
     names,
 )
 from bagua_jax.experiments.config.messages import ConfigError
@@ -25,6 +26,27 @@ _OF_SHARDINGS = {"shards": "shards"} | dict.fromkeys(
 )
 # An algorithm's argument of any name may be one of these.
 _KINDS = "compressor", "topology", "aggregator"
+
+
+def without_idle_optimizer(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out the config's optimizer, if the algorithm is its own."""
+    try:
+        is_idle = catalog.entry(settings["algorithm.name"]).is_optimizer
+    except (ConfigError, KeyError):  # a user's code may be gone, and a curve has none
+        is_idle = False
+    return {
+        k: x
+        for k, x in settings.items()
+        if not (is_idle and k.startswith("optimizer."))
+    }
+
+
+def with_one_rate(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Give the rate of an algorithm without an optimizer the optimizer's key."""
+    if "optimizer.name" in settings:
+        return {**settings}
+    keys = "algorithm.learning_rate", "optimizer.learning_rate"
+    return {key.replace(*keys): value for key, value in settings.items()}
 
 
 def opened(settings: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:

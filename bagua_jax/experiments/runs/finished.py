@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+import numpy as np
+
 from bagua_jax._internal.system import extras, local_folders
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run, _keywords
@@ -278,10 +280,15 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
         Columns ``run`` (name of the folder) and ``label``, then the settings, then the
         metrics. Metrics that a step does not have are missing values. An argument
         that varies inside a text has a column too: ``algorithm.compressor.ratio`` for
-        ``topk(0.1)``, or ``optimizer.learning_rate.peak`` for a schedule. The last are
+        ``topk(0.1)``, or ``optimizer.learning_rate.peak`` for a schedule. Then come
         ``bytes``, ``uplink_bytes`` and ``downlink_bytes``: a worker's traffic up to
         that step, spread evenly over each whole round if rounds repeat. With a server
-        only the two links apply.
+        only the two links apply. The last are ``rounds_so_far``, ``epochs_so_far``, the
+        measured ``seconds_so_far``, and ``diverged``, which is true in all rows of a
+        run that has diverged.
+
+        If an algorithm is its own optimizer, ``optimizer.learning_rate`` has its rate,
+        and the other columns of ``optimizer`` are empty.
 
     Raises:
         ModuleNotFoundError: if pandas is not installed.
@@ -292,7 +299,7 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
         reason = extras.missing(error, "experiments.frame")
         raise ModuleNotFoundError(reason, name=error.name) from None
 
-    runs = list(runs)
+    runs = [run._replace(settings=_used(run.settings)) for run in runs]
     table = _with_settings(runs)
     fields = _fields.opened([run.settings for run in runs])
     for key in dict.fromkeys(key for row in fields for key in row):
@@ -301,7 +308,40 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
             table[key] = values.repeat([len(run.metrics) for run in runs]).array
     for name in "bytes", "uplink_bytes", "downlink_bytes":
         table[name] = [total for run in runs for total in _traffic(run, name)]
+    progress = [*map(_progress, runs)]
+    for name in "rounds", "epochs", "seconds":
+        table[f"{name}_so_far"] = np.concatenate([[], *(x[name] for x in progress)])
+    has_diverged = np.array([run.summary.get("diverged") for run in runs], bool)
+    table["diverged"] = has_diverged.repeat([len(run.metrics) for run in runs])
     return table
+
+
+def _used(settings: dict[str, Any]) -> dict[str, Any]:
+    """Empty the settings that played no part."""
+    used = _fields.without_idle_optimizer(settings)
+    return dict.fromkeys(settings) | used | _fields.with_one_rate(used)
+
+
+def _progress(run: Finished) -> dict[str, np.ndarray]:
+    """Return the rounds, epochs and seconds up to each record; NaN if unknown."""
+    summary = run.summary
+    steps = np.array([record["step"] for record in run.metrics])
+    last = max(1, summary.get("steps", 1))
+    rounds, epochs = np.array([summary.get("rounds"), summary.get("epochs")], float)
+    if run.settings.get("local_epochs"):
+        rounds = steps
+    elif "rounds" in (table := summary.get(_timetable.KEY, {})):
+        rounds = _timetable.totals(table, table["rounds"])[steps.astype(int)]
+    else:
+        warmup = min(last, (summary.get("wire") or {}).get("warmup_steps", 0))
+        rounds = np.interp(steps, [0, warmup, last], [0, warmup, rounds])
+    ends = [0, *(stretch["step"] for stretch in run.timing)]
+    took = np.cumsum([0.0, *(stretch["seconds"] for stretch in run.timing)])
+    return {
+        "rounds": rounds,
+        "epochs": epochs * steps / last,
+        "seconds": np.interp(steps, ends, took if run.timing else [math.nan]),
+    }
 
 
 def _with_settings(runs: list[Finished]) -> "pandas.DataFrame":

@@ -95,9 +95,10 @@ def _write_all(
     console.print(rounds.worded(caption, (r.found for r in results)), style="dim")
     if line := _describe_optimizers(results):
         console.print(line, soft_wrap=True)
-    seconds = {r.label: clock.seconds(r.found.summary, r.run) for r in results if clock}
+    seconds = clocks.of_results(clock, results) if clock else {}
     if clock:
         console.print(clocks.table(clock, seconds, compared.results))
+        console.print(clocks.assumptions(clock, results), style="dim")
     if any(result.earlier for result in results):
         console.print("* from an earlier command with the same settings.")
     for line in _describe_left_out(compared):

@@ -3,7 +3,7 @@
 import dataclasses
 from collections.abc import Mapping
 
-from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config import Conditions
 from bagua_jax.experiments.runs.finished import Finished
 
 
@@ -14,13 +14,15 @@ class Work:
     Attributes:
         factors: by name; 1 for the settings with the fewest samples in a step.
         note: says so; empty if all do the same work.
+        samples: of a step with the factor 1.
     """
 
     factors: Mapping[str, float]
     note: str = ""
+    samples: float = 1.0
 
 
-def samples(run: Run, size: float) -> float:
+def samples(run: Conditions, size: float) -> float:
     """Return a worker's mean samples in a step or round, for a data set of this size.
 
     The config gives them, so that sampled clients of unequal sizes add no noise.
@@ -30,18 +32,25 @@ def samples(run: Run, size: float) -> float:
     return run.samples
 
 
-def of_configs(runs: Mapping[str, Run], size: float) -> Work:
-    """Compare runs on a data set with ``size`` training samples."""
+def of_configs(
+    runs: Mapping[str, Conditions], size: float, reference: str = ""
+) -> Work:
+    """Compare runs on a data set with ``size`` training samples.
+
+    The compute time is that of the run ``reference``, or else of the fewest samples.
+    """
+    if not runs:
+        return Work({})
     counts = {name: samples(run, size) for name, run in runs.items()}
-    fewest = min(counts, key=counts.__getitem__, default="")
-    factors = {name: round(x / counts[fewest], 9) for name, x in counts.items()}
-    if (most := max(factors.values(), default=1)) == 1:
-        return Work(factors)
-    step = "round" if runs[fewest].local_epochs else "step"
+    why = "" if reference else ", which has the fewest samples"
+    reference = reference or min(counts, key=counts.__getitem__)
+    factors = {name: round(x / counts[reference], 9) for name, x in counts.items()}
+    if not (others := {*factors.values()} - {1}):
+        return Work(factors, samples=counts[reference])
+    step = "round" if runs[reference].local_epochs else "step"
     note = (
-        f"The compute time is for a {step} of {fewest}, which has the fewest samples. "
-        f"Other settings compute up to {most:.4g} times as long, in proportion to "
-        "their samples."
+        f"The compute time is for a {step} of {reference}{why}. Other settings compute "
+        f"up to {max(others):.4g} times as long, in proportion to their samples."
     )
     batches = {
         (x.batch_size, x.batch_size == "full" and x.workers) for x in runs.values()
@@ -51,7 +60,7 @@ def of_configs(runs: Mapping[str, Run], size: float) -> Work:
             " For batch sizes this is an assumption: a GPU often needs less time per "
             "sample in a larger batch."
         )
-    return Work(factors, note)
+    return Work(factors, note, counts[reference])
 
 
 def of_runs(runs: Mapping[str, Finished]) -> Work:
@@ -73,7 +82,7 @@ def of_runs(runs: Mapping[str, Finished]) -> Work:
     return of_configs({name: run.run for name, run in timed.items()}, size or 1)
 
 
-def _has_batches(run: Run) -> bool:
+def _has_batches(run: Conditions) -> bool:
     """Return whether the samples of a step do not depend on the data set."""
     return samples(run, 0) > 0
 

@@ -1,0 +1,1 @@
+"""An oracle for ``compare``, and a reader of its tables and figures."""

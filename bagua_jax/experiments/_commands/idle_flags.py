@@ -48,13 +48,6 @@ def given(argv: Sequence[str]) -> dict[str, str]:
     return flags
 
 
-def reaches_some(config: Any, flag: str) -> bool:
-    """Return whether a flag, such as ``optimizer.name``, sets any run's optimizer."""
-    return flag.startswith("optimizer.") and not all(
-        x.optimizer or _has_own(x, flag.replace("_", "-")) for x in config.algorithms
-    )
-
-
 def _own_optimizers(command: Any, flags: Iterable[str]) -> _Rules:
     config = getattr(command, "experiment", None)
     swept = config.sweep if config and hasattr(command, "grid") else None

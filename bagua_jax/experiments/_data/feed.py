@@ -167,10 +167,11 @@ def _of_problem(run: Conditions, data: ProblemData) -> Feed:
     size = run.samples
     if size == "full":
         return Feed(run, data.train, [*members], sizes, samples, None)
+    workers = np.arange(n)[:, None]
 
     def draw(step: int, clients: Any) -> np.ndarray:
         places = generator(run.seed, "draw", step).integers(samples, size=(n, size))
-        return np.take_along_axis(members, places, 1)[clients]
+        return members[workers, places][clients]
 
     return Feed(run, data.train, [*members], sizes, size, draw)
 

@@ -1,6 +1,7 @@
 """A problem of ``theory.from_loss`` as a task, with the batches that theory assumes."""
 
 import dataclasses
+import functools
 import sys
 from typing import TYPE_CHECKING, Any, TypeGuard
 
@@ -44,6 +45,7 @@ def fields_of(problem: "LossProblem") -> dict[str, Any]:
     return {"workers": problem.n, "sharding": "natural", "batch_size": batch_size}
 
 
+@functools.lru_cache(maxsize=1)  # the next call finds its evaluation compiled
 def task_of(problem: "LossProblem") -> Task:
     """Return the task. Its metrics are of the workers' mean loss on all rows."""
     train = [a.reshape(-1, *a.shape[2:]) for a in problem._columns]

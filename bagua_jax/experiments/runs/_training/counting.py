@@ -19,12 +19,14 @@ from bagua_jax import (
 from bagua_jax._internal import warning
 from bagua_jax._internal.compiling import optimized_text
 from bagua_jax._internal.workarounds import late_devices
-from bagua_jax.experiments.config import Run, _building, _server
+from bagua_jax.experiments.config import Run, _building, _server, catalog
 from bagua_jax.experiments.config.messages import describe_exception
+from bagua_jax.experiments.runs._training import scalars, sources
 from bagua_jax.experiments.runs._training.devices import MAX_HOST_DEVICES
 from bagua_jax.experiments.runs._training.step import functions, model_state
 from bagua_jax.experiments.tasks import Task
 
+_ANY_RATE = 1e-6
 WIRE_METRICS = (
     "bytes_per_worker",
     "messages_per_worker",
@@ -53,6 +55,7 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | No
         UserWarning: if the step cannot be compiled so. The result is then ``None``.
     """
     del batch
+    run = _at_any_rate(run)
     host = _host_devices()
     if max(len(host), MAX_HOST_DEVICES) < run.taking and not _server.has_server(run):
         return None
@@ -78,6 +81,23 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | No
             f"{run.label}: bytes are not counted: {describe_exception(error)}."
         )
         return None
+
+
+def _at_any_rate(run: Run) -> Run:
+    """Fix a constant learning rate, so that the next one needs no new compilation.
+
+    It does not change the messages of the library's algorithms and optimizers. Several
+    rates stay, because an algorithm may compare them.
+    """
+    if sources.has_own_code(run.identity | {"task": ""}):
+        return run
+    rates = {k: x for k, x in scalars.of(run).items() if "learning_rate" in k}
+    if not catalog.uses_optimizer(run.algorithm):
+        rates = {place: x for place, x in rates.items() if place[0] != "optimizer"}
+    if len({*rates.values()}) != 1 or any(k[-1] != "learning_rate" for k in rates):
+        return run
+    run, _ = _building.evaluate(run)
+    return scalars.with_inputs(run, dict.fromkeys(rates, _ANY_RATE))
 
 
 def _lower(run: Run, task: Task, initial: Any, workers: Workers) -> jax.stages.Lowered:

@@ -21,6 +21,7 @@ from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks._chunks import limited
 
 _SMALL_LOSS = 2  # a smaller training loss can double by the noise of its batch
+_QUEUED_BYTES = 2**20  # smaller evaluations start together; waiting would dominate
 
 
 @functools.lru_cache(maxsize=4)
@@ -116,7 +117,7 @@ def measure(
     if not _stays_on_devices():
         params, state = jax.tree.map(to_host, (params, state))
 
-    def judged(params, state):
+    def begin(params, state):
         if _stays_on_devices():  # for small models this takes longer than `judge`
             params, state = jax.device_put((params, state), jax.local_devices()[0])
         found = judge(params, test) if state is None else judge(params, test, state)
@@ -124,13 +125,16 @@ def measure(
             raise RunError(
                 "the task's evaluate must return at least one number; got none."
             )
-        return {f"eval/{name}": float(value) for name, value in found.items()}
+        return found
+
+    def read(found):
+        return {f"eval/{name}": float(np.asarray(x)) for name, x in found.items()}
 
     state_mean, _, are_equal = _reduced(state)
     mean, distance, are_params_equal = (
         _reduced(params) if stacked else (params, 0, True)
     )
-    each = [judged(mean, state_mean)]
+    each = [read(begin(mean, state_mean))]
     metrics: dict[str, float | None] = dict(each[0])
     has_blown_up = is_rising and loss > _SMALL_LOSS and "eval/loss" not in metrics
     undefined = [
@@ -148,7 +152,11 @@ def measure(
     if each_worker and (stacked or rows > 1):
         if not (are_equal and are_params_equal):
             models = (jax.tree.map(operator.itemgetter(i), own) for i in range(rows))
-            each = [judged(p if stacked else params, s) for p, s in models]
+            begun = (begin(p if stacked else params, s) for p, s in models)
+            arrays = jax.tree.leaves((params, state, test))
+            if sum(getattr(x, "nbytes", math.inf) for x in arrays) <= _QUEUED_BYTES:
+                begun = [*begun]
+            each = [*map(read, begun)]
         for name in each[0]:
             # A worker's precision is 0/0 if its model predicts no positives.
             values = [x[name] for x in each if math.isfinite(x[name])]

@@ -228,7 +228,9 @@ class Many:
             for own in self._sources
         ]
         self._data = jax.device_put(float64.cast(run, (_stack(trains), _stack(wholes))))
-        self._step, self._pace = _as_argument(program.step), 1
+        # With a function among its arguments, no later run could reuse the program.
+        self._numbers, function = jax.tree.flatten(_as_argument(program.step))
+        self._pace = 1
         turn = self._turn(0)
         self._room = min(_MAX_STEPS, max(1, _MAX_INDICES // np.size(turn.batch.batch)))
         self._turns = jax.tree.map(
@@ -254,7 +256,9 @@ class Many:
             batch, who = jax.tree.map(lambda x: x[of_run], (batch, who))
             return batch if who is None else Turn(batch, who, is_last)
 
-        def steps(step, state, data, turns, count):
+        def steps(numbers, state, data, turns, count):
+            step = function.unflatten(numbers)
+
             def one(i, carry):
                 state, reports = step(carry[0], batch_of(data, turns, i))
                 return state, carry[1].at[i].set(reports)
@@ -265,9 +269,11 @@ class Many:
         if debugging.is_on():
             self._steps = _watched(steps)
             return
-        args = self._step, program.state, self._data, self._turns, np.int32(1)
+        args = self._numbers, program.state, self._data, self._turns, np.int32(1)
         jitted = jax.jit(steps, donate_argnums=1)
-        self._steps = grid.compile_step(jitted, args, **_options(program))
+        self._steps = grid.compile_step(
+            jitted, args, closure=function, **_options(program)
+        )
 
     def _turn(self, step: int) -> Turn:
         """Stack the turns of all distinct sources."""
@@ -275,18 +281,25 @@ class Many:
         stacked = jax.tree.map(lambda *rows: np.array(rows), *turns)
         return stacked._replace(is_last=turns[0].is_last)
 
+    def _fill_turns(self, step: int, count: int) -> None:
+        """Write the next turns into the first rows of the tables."""
+        tables = jax.tree.leaves(self._turns)
+        for k, source in enumerate(self._sources if tables else ()):
+            leaves = jax.tree.leaves([source.turn(step + i) for i in range(count)])
+            for j, table in enumerate(tables):
+                if table is not self._turns.is_last:
+                    table[:count, k] = leaves[j :: len(tables)]
+                elif k == 0:
+                    table[:count] = leaves[j :: len(tables)]
+
     def take(
         self, state: TrainState, step: int, most: int
     ) -> tuple[TrainState, Sequence[Any]]:
         """Take one to ``most`` steps after ``step``; return the reports of each."""
         begun, count = time.perf_counter(), min(most, self._pace, self._room)
-        tables = jax.tree.leaves(self._turns)
-        for i in range(count if tables else 0):
-            turn = jax.tree.leaves(self._turn(step + i))
-            for rows, row in zip(tables, turn, strict=True):
-                rows[i] = row
+        self._fill_turns(step, count)
         state, table = self._steps(
-            self._step, state, self._data, self._turns, np.int32(count)
+            self._numbers, state, self._data, self._turns, np.int32(count)
         )
         reports = list(np.asarray(table)[:count])  # waits for the steps
         each = (time.perf_counter() - begun) / count

@@ -18,7 +18,11 @@ from bagua_jax.experiments._reports import (
     traffic,
 )
 from bagua_jax.experiments._reports.costs import Aligned, known_axes
-from bagua_jax.experiments._reports.curves import have_own_models, trailing_median
+from bagua_jax.experiments._reports.curves import (
+    have_own_models,
+    trailing_median,
+    visible,
+)
 from bagua_jax.experiments._reports.curves import words as metric_words
 from bagua_jax.experiments._reports.effects import named
 from bagua_jax.experiments._reports.figures import (
@@ -185,7 +189,7 @@ def _plot(
     color = style.colors or colors.of_settings({x.name: x.runs for x in aligned})
     labels = [setting.runs[0].label for setting in aligned]
     for setting, label in zip(aligned, labels, strict=True):
-        if (curve := by_seed(setting, key, axis)) is None:
+        if (curve := by_seed(setting, key, axis, layout)) is None:
             continue
         at, values, recorded = curve
         kept = at > 0 if _is_logarithmic(axis, layout) else at >= 0
@@ -209,11 +213,12 @@ def _plot(
 
 
 def by_seed(
-    setting: Aligned, key: str, axis: str
+    setting: Aligned, key: str, axis: str, layout: Layout | None = None
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
     """Return a curve's costs, [k], and its drawn and its recorded values, [seeds, k].
 
-    The result is ``None`` if a run lacks the number or the axis.
+    The result is ``None`` if a run lacks the number or the axis. Of the training loss,
+    and of any curve for a ``layout``, it has only the points that a figure can show.
     """
     if not all(len(costs.curve(run, key)[0]) for run in setting.runs):
         return None  # curves from other programs may have no training loss
@@ -221,9 +226,21 @@ def by_seed(
         return None
     steps, recorded = _curves_by_seed(setting, key)
     at = np.mean([axes[axis](steps) for axes in setting.axes], 0)
+    if key != _LOSS and layout is None:
+        return at, recorded, recorded
+    shown = _visible_points(at, recorded.mean(0), layout or _DEFAULT)
+    values = recorded[:, shown]
     if key == _LOSS:
-        return at, np.apply_along_axis(trailing_median, 1, recorded), recorded
-    return at, recorded, recorded
+        values = np.array([trailing_median(losses, at=shown) for losses in recorded])
+    return at[shown], values, recorded[:, shown]
+
+
+def _visible_points(at: np.ndarray, values: np.ndarray, layout: Layout) -> np.ndarray:
+    """Thin a long curve; a part that ``xlim`` enlarges keeps its detail."""
+    if not layout.xlim:
+        return visible(values)
+    inside = np.flatnonzero((layout.xlim[0] <= at) & (at <= layout.xlim[1]))
+    return np.union1d(visible(values), inside[visible(values[inside])])
 
 
 def _legend(setting: Aligned, layout: Layout, is_alone: bool, details: str) -> str:
@@ -242,7 +259,7 @@ def _legend(setting: Aligned, layout: Layout, is_alone: bool, details: str) -> s
 def _label_metric(
     panel: Any, aligned: Sequence[Aligned], key: str, layout: Layout
 ) -> None:
-    name = metric_words(key)
+    name = metric_words(key, [setting.runs[0] for setting in aligned])
     if key == _LOSS:
         runs = [setting.runs[0] for setting in aligned]
         name = (

@@ -20,6 +20,7 @@ from bagua_jax.experiments._reports.seeds import (
     BASELINE,
     grouped,
 )
+from bagua_jax.experiments.runs import _series
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import ShiftedExponential
 
@@ -200,9 +201,8 @@ def _available_axes(run: Finished) -> dict[str, Axis]:
 
 def curve(run: Finished, metric: str) -> tuple[np.ndarray, np.ndarray]:
     """Return the steps at which a run recorded a number, and its values; [k] each."""
-    points = [(r["step"], r[metric]) for r in run.metrics if metric in r]
-    steps, values = np.array(points, float).reshape(-1, 2).T
-    return steps, values
+    steps, values = _series.curve(run.metrics, metric)
+    return steps.astype(float), values.copy()
 
 
 def reached(

@@ -134,15 +134,19 @@ def seconds(timing: Sequence[Mapping[str, Any]], steps: np.ndarray) -> np.ndarra
     return np.interp(steps, ends, took)
 
 
-def words(metric: str) -> str:
+def words(metric: str, runs: Sequence[Finished] = ()) -> str:
     """Return the name of a metric as shown in tables and figures.
+
+    For ``runs`` of a problem from ``from_loss``, the loss is not that of a test set.
 
     >>> words("eval/accuracy"), words("distance_to_optimum")
     ('test accuracy', 'distance to optimum')
     """
     name = metric.removeprefix("eval/").replace("_", " ")
     if name.endswith(" worker mean"):
-        return f"{words(name.removesuffix(' worker mean'))}, mean of own models"
+        return f"{words(name.removesuffix(' worker mean'), runs)}, mean of own models"
+    if name == "loss" and any("from_loss" in run.summary for run in runs):
+        return name
     return _SPELLED_OUT.get(name, name)
 
 

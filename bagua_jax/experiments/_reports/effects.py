@@ -145,7 +145,9 @@ class Effect:
     def _result(self) -> str:
         table = self.table
         if not self.cost:
-            return f"final {words(table.metric)}".replace("final best ", "best ")
+            return f"final {words(table.metric, table.runs)}".replace(
+                "final best ", "best "
+            )
         if self.cost in costs.PACES:
             return rounds.worded(costs.PACES[self.cost], table.runs)
         cost = costs.headers(table.runs)[self.cost]
@@ -159,7 +161,7 @@ class Effect:
         if table.question.until is None:
             return f"{cost} of the whole run"
         target = percent.mean_text(table.factor, table.question.until)
-        return f"{cost} to {words(table.metric)} {target}"
+        return f"{cost} to {words(table.metric, table.runs)} {target}"
 
     @property
     def quantity(self) -> str:

@@ -24,7 +24,7 @@ def sentences(
         return ["No run ended with finite numbers."]
     best = table.best_of(valid)
     unranked = table.unranked(valid)
-    metric = words(table.metric)
+    metric = words(table.metric, table.runs)
     if not best:
         return [f"No run ended with a {metric}."]
     ends = {name: _value(table, table.result(name)[0]) for name in valid}
@@ -71,7 +71,8 @@ def _costs(table: Standings, networks: Mapping[str, str]) -> list[str]:
     has_server = traffic.has_server(table.runs)
     if fewest := _cheapest(leaders, "uplink+downlink" if has_server else "bytes"):
         lines.append(
-            f"To a {words(table.metric)} that {'the others' if behind else 'all'} "
+            f"To a {words(table.metric, table.runs)} that "
+            f"{'the others' if behind else 'all'} "
             f"reach ({_value(table, leaders.target)}), {fewest} sent the fewest bytes."
         )
     fastest = {network: _cheapest(leaders, axis) for network, axis in networks.items()}

@@ -39,7 +39,7 @@ from bagua_jax.experiments._reports.curves import (
     trailing_median,
     words,
 )
-from bagua_jax.experiments._reports.page_curves import rounded
+from bagua_jax.experiments._reports.page_curves import is_plotted, rounded
 from bagua_jax.experiments._reports.seeds import (
     by_task,
     differences,
@@ -51,7 +51,7 @@ from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments.config import _server
 from bagua_jax.experiments.config._plans import chosen_plan
 from bagua_jax.experiments.config.names import is_own
-from bagua_jax.experiments.runs import _timetable
+from bagua_jax.experiments.runs import _series, _timetable
 from bagua_jax.experiments.runs._files import origin
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs._training.links import in_words
@@ -91,10 +91,12 @@ def write(
         lead = _main_metric(members, better)
         table = Standings.of(costs.align(members, between), lead)
         groups = table.groups
-        replicas = {
-            name: [_chart_data(run, name, most, between, timed) for run in own]
-            for name, own in groups.items()
-        }
+        replicas = {}
+        for name, own in groups.items():
+            steps = page_curves.visible_steps(own)
+            replicas[name] = [
+                _chart_data(run, name, most, between, timed, steps) for run in own
+            ]
         common = {"task": task, "lead": lead, "percent": table.factor}
         common["costs"] = traffic.usual_costs(members)
         tuned = table.with_subjects()
@@ -164,6 +166,7 @@ def _chart_data(
     most: int,
     between: str,
     timed: dict[str, _Seconds] | None = None,
+    chosen: Mapping[str, np.ndarray] | None = None,
 ) -> dict[str, Any]:
     """Return the data of a run for the page's script.
 
@@ -173,6 +176,7 @@ def _chart_data(
         most: the largest staleness in any run.
         between: as in :func:`write`.
         timed: predictions for earlier runs. Seeds and learning rates share them.
+        chosen: the steps that each long curve keeps; all seeds have the same.
     """
     timed = {} if timed is None else timed
     nodes = run.run and (
@@ -185,18 +189,20 @@ def _chart_data(
     if messages not in timed:
         timed[messages] = _seconds_by_network(run, between)
     late = _staleness_counts(run)
-    trained = [r for r in run.metrics if r.get("train/loss") is not None]
-    losses = np.array([r["train/loss"] for r in trained], float)
-    kept = thinned(len(losses))
-    steps = np.array([r["step"] for r in trained], int)[kept]
-    evals = [r for r in run.metrics if any(k.startswith("eval/") for k in r)]
+    chosen = dict(chosen or page_curves.visible_steps([run]))
+    steps, losses = _series.curve(run.metrics, "train/loss")
+    kept = page_curves.places(steps, [chosen.pop("train/loss", steps)])
+    steps = steps[kept].astype(int)
+    evals = _series.evaluations(run.metrics)
+    evaluated = np.array([record["step"] for record in evals])
+    evals = [evals[i] for i in page_curves.places(evaluated, chosen.values())]
     has_server = bool(run.run and _server.has_server(run.run))
     # A server has the only model, so these would repeat its metrics.
     repeats = [
         k for k in run.summary if has_server and re.search("_worker_|^consensus/", k)
     ]
     keys = (k for r in evals for k in r if k not in repeats)
-    metrics = dict.fromkeys(filter(_is_plotted, keys))
+    metrics = dict.fromkeys(filter(is_plotted, keys))
     at = np.array([r["step"] for r in evals], int)
     drawn = np.unique([0, *steps, *at])
     return {
@@ -218,7 +224,7 @@ def _chart_data(
             "step": steps.tolist(),
             "seconds": rounded(seconds(run.timing, steps)) if run.timing else None,
             "raw": rounded(losses[kept]),
-            "value": rounded(trailing_median(losses)[kept]),
+            "value": rounded(trailing_median(losses, at=kept)),
         },
         "judged": {
             "step": at.tolist(),
@@ -264,14 +270,9 @@ def _staleness_cdf(late: Counter[int], most: int) -> dict[str, list[float]]:
     }
 
 
-def _is_plotted(key: str) -> bool:
-    of_one_worker = key.endswith(("_worker_min", "_worker_max"))
-    return key.startswith(("eval/", "consensus/")) and not of_one_worker
-
-
 def _main_metric(runs: Sequence[Finished], better: str) -> str:
     """Return the first metric, if possible among those that all runs have."""
-    found = [k for k in runs[0].summary if k.startswith("eval/") and _is_plotted(k)]
+    found = [k for k in runs[0].summary if k.startswith("eval/") and is_plotted(k)]
     found = [k for k in found if all(k in run.summary for run in runs)] or found
     return direction.stated(found[0], better)
 
@@ -343,7 +344,8 @@ def _opening(table: Standings, between: str) -> str:
         text += _html_paragraph([f"With {condition}:", *lines] if condition else lines)
     notes = tuned.edges()
     if len(table.settings) > 1 and not direction.is_obvious(table.metric):
-        rule = f"Ranked by {words(table.metric)}; {direction.said(table.metric)}."
+        name = words(table.metric, table.runs)
+        rule = f"Ranked by {name}; {direction.said(table.metric)}."
         notes.insert(0, rule)
     return text + _html_paragraph(notes) if notes else text
 
@@ -393,9 +395,13 @@ def _html_cells(tag: str, cells: Iterable[Any]) -> str:
     return "".join(f"<{tag}>{html.escape(str(cell))}</{tag}>" for cell in cells)
 
 
-def _final_row(run: Mapping[str, Any]) -> dict[str, float | str | None]:
+def _final_row(
+    run: Mapping[str, Any], among: Sequence[Finished] = ()
+) -> dict[str, float | str | None]:
     summary, sent = run["summary"], run["sent"]
-    found = {words(k): summary[k] for k in summary if _is_plotted(k) and "eval/" in k}
+    found = {
+        words(k, among): summary[k] for k in summary if is_plotted(k) and "eval/" in k
+    }
     found["training loss, last 10 steps"] = summary.get("train/loss_last_10")
     sizes = {}
     for cost in run["costs"]:
@@ -418,12 +424,15 @@ def _results_table(
     table: Standings,
 ) -> str:
     """Tabulate final metrics; ``data-value`` is the sort key of a cell."""
-    finals = {name: [_final_row(run) for run in own] for name, own in replicas.items()}
+    finals = {
+        name: [_final_row(run, table.runs) for run in own]
+        for name, own in replicas.items()
+    }
     columns = dict.fromkeys(k for own in finals.values() for f in own for k in f)
     seeds = max(map(len, finals.values())) > 1
     gaps = table.differences
     best = table.winners() if gaps else set()
-    metrics = {key for run in table.runs for key in run.summary if _is_plotted(key)}
+    metrics = {key for run in table.runs for key in run.summary if is_plotted(key)}
     factors = {words(key): percent.factor(key, table.runs) for key in metrics}
     headers = [rounds.worded(x, table.runs) for x in columns]
     gap_cells = dict.fromkeys(finals, "<td></td>" if gaps else "") | {
@@ -431,7 +440,9 @@ def _results_table(
         f"{result_tables.difference_cell(table, name)}</td>"
         for name, gap in gaps.items()
     }
-    gap_header = [f"{words(table.metric)}: {ranking.DIFFERENCE}"] if gaps else []
+    gap_header = (
+        [f"{words(table.metric, table.runs)}: {ranking.DIFFERENCE}"] if gaps else []
+    )
     head = "".join(
         f'<th scope="col" aria-sort="none"><button>{html.escape(name)}</button></th>'
         for name in ["run", *["seeds"] * seeds, *headers, *gap_header]

@@ -6,8 +6,12 @@ from typing import Any
 import numpy as np
 
 from bagua_jax.experiments._reports import seeds
+from bagua_jax.experiments._reports.curves import visible
+from bagua_jax.experiments.runs import _series
+from bagua_jax.experiments.runs.finished import Finished
 
 _LARGEST = 1e150  # of a diverging run; the square in an error must be finite
+_COLUMNS = 250  # of a chart, which is about 500 pixels wide
 _Curve = Mapping[str, Any]
 """Lists of one length: ``step``, ``y``, and perhaps ``raw`` and ``seconds``."""
 
@@ -15,6 +19,36 @@ _Curve = Mapping[str, Any]
 def rounded(values: Iterable[float]) -> list[float]:
     """Keep the digits that a plot can show."""
     return [float(f"{value:.5g}") for value in values]
+
+
+def visible_steps(runs: Sequence[Finished]) -> dict[str, np.ndarray]:
+    """Return, by curve, the steps that give the mean of some seeds its outline."""
+    chosen = {}
+    for name in {x for run in runs for x in _series.names(run.metrics) if _is_curve(x)}:
+        curves = (_series.curve(run.metrics, name) for run in runs)
+        if recorded := [curve for curve in curves if len(curve[0])]:
+            steps, values = seeds.on_common_steps(recorded)
+            mean = values.clip(-_LARGEST, _LARGEST).mean(0)
+            chosen[name] = steps[visible(mean, _COLUMNS)]
+    return chosen
+
+
+def places(steps: np.ndarray, chosen: Iterable[np.ndarray]) -> np.ndarray:
+    """Return the indices of a run's points that the page needs for some curves."""
+    if len(steps) <= 2 * _COLUMNS:
+        return np.arange(len(steps))
+    wanted = np.concatenate([steps[[0, -1]], *chosen])
+    return np.unique(np.searchsorted(steps, wanted).clip(max=len(steps) - 1))
+
+
+def is_plotted(key: str) -> bool:
+    """Return whether the page has a chart of this number of an evaluation."""
+    of_one_worker = key.endswith(("_worker_min", "_worker_max"))
+    return key.startswith(("eval/", "consensus/")) and not of_one_worker
+
+
+def _is_curve(key: str) -> bool:
+    return key == "train/loss" or is_plotted(key)
 
 
 def of_setting(runs: Sequence[Mapping[str, Any]]) -> dict[str, _Curve]:

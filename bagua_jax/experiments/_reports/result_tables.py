@@ -97,7 +97,7 @@ def tuning_note(table: Standings) -> str:
     """Say which fields were tuned, and how; empty if none was."""
     if not table.tuned:
         return ""
-    goal = f"final {words(table.question.tuned_by or table.metric)}"
+    goal = f"final {words(table.question.tuned_by or table.metric, table.runs)}"
     if table.question.is_tuned_by_cost:
         goal = f"{costs.headers(table.runs)[table.question.cost]} to the target"
     fields = " and ".join(map(table.grid.title, table.tuned))
@@ -191,7 +191,7 @@ def target_line(table: Standings) -> str:
     if math.isnan(table.target):
         return ""
     target = percent.mean_text(table.factor, table.target)
-    return f"Costs are to reach {words(table.metric)} {target}."
+    return f"Costs are to reach {words(table.metric, table.runs)} {target}."
 
 
 def _known(table: Standings, against: Collection[str]) -> list[str]:

@@ -1,5 +1,6 @@
 """One config holds a paper's comparison, and weakens no baseline in silence."""
 
+import json
 import re
 import shlex
 import warnings
@@ -14,6 +15,7 @@ from bagua_jax.experiments._commands import task_flags
 from bagua_jax.experiments.config import ConfigError, _unreached, catalog, sweep
 from bagua_jax.experiments.runs import _fields
 
+RATE = "optimizer.learning_rate"
 SINGLE = {"name": "gradient_allreduce", "label": "single"}
 QADAM = {"name": "qadam", "learning_rate": 0.01, "warmup_steps": 2}
 ADAMW = {"name": "adamw", "learning_rate": 0.01, "weight_decay": 0.1, "b2": 0.95}
@@ -54,7 +56,7 @@ def test_own_fields_give_the_run_of_a_separate_config(length):
 def test_a_separate_command_finds_the_run_of_an_entry(lab, where):
     fields = {"where": where, "algorithms": [SINGLE | {"workers": 1}, "bytegrad"]}
     status, out, _ = lab.run(**fields)
-    assert status == 0
+    assert status == 0 and "workers 1 for single" in out
     _, out, _ = lab.run("--algorithms", "bytegrad", **fields)
     assert "single *" in out
     _, out, _ = lab.run("--workers", "1", where=where, algorithms=[SINGLE])
@@ -100,6 +102,15 @@ def test_a_wrong_value_names_its_entry(own):
         catalog.resolve(config_of(SINGLE | own, per_node=2))
 
 
+def test_a_clock_does_not_give_a_larger_batch_away_in_silence():
+    def said(**own):
+        config = config_of(SINGLE | own, step_seconds="0.1")
+        return warnings_of(lambda: catalog.resolve(config))
+
+    (message,) = said(batch_size=64)
+    assert "use accumulate" in message and not said(accumulate=2, workers=1)
+
+
 # --- grids and fractions ---
 
 
@@ -111,6 +122,17 @@ def test_a_grid_writes_a_task_as_its_flag_does():
     (point,) = sweep.points({"task.layers": "uniform(1, 3)"}, 1, seed=0)
     task = task_flags.expand(config_of(SINGLE, task="t.csv"), point).task
     assert re.fullmatch(r"table\(path=t.csv, layers=[123]\)", task)
+
+
+def test_each_task_has_its_own_best_rate(lab):
+    fields = {"task": "libsvm", "batch_size": "full", "workers": 3, "optimizer": "sgd"}
+    path = lab.config(**fields, where="simulate", output=str(lab.root))
+    grid = "task.l2=10,1/100", "optimizer.learning_rate=0.05,0.3"  # 0.3 > 2 / 10
+    status, out, _ = lab.main("sweep", path, "--grid", *grid)
+    assert status == 0 and "uplink" in out
+    rows = json.loads((lab.root / "small-sweep/sweep.json").read_text())["settings"]
+    best = {x["settings"]["task"]: x["settings"][RATE] for x in rows if x["best"]}
+    assert best == {"libsvm(l2=10)": 0.05, "libsvm(l2=1/100)": 0.3}
 
 
 def test_tasks_with_other_metrics_are_refused_before_training(lab):

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from bagua_jax import experiments
-from bagua_jax.experiments._reports import curves, traffic
+from bagua_jax.experiments._reports import curves, origins, traffic
 
 EXPECTED = "expected from the stated shares"
 
@@ -100,6 +100,22 @@ def test_runs_of_one_program_have_their_own_links(lab, train):
     for run in experiments.load(lab.root / "runs"):
         sent = 4 * 1.5 * run.settings["algorithm.unit"]  # four buckets
         assert_links(run, uplink=[0, sent, 0, sent], downlink=[19_240] * 4)
+    note = "uplink of gossip: recorded by the method."
+    assert note in " ".join(out.split())
+    assert note in (lab.root / "runs/small-sweep/report.html").read_text("utf-8")
+    lab.draws = True
+    runs = experiments.load(lab.root / "runs")
+    compared = experiments.compare(runs, panel="uplink", table=lab.root / "table.md")
+    assert compared.figure.axes[0].get_xlabel().endswith("(recorded for gossip)")
+    assert note in (lab.root / "table.md").read_text("utf-8")
+
+
+def test_a_buffer_counts_the_clients_that_have_arrived(train):
+    """Equally fast clients arrive in their order, two for each update."""
+    arguments = {"local_steps": 1, "wait": {"first": 2}}
+    run, out, _ = train("local", arguments, step_seconds="1", rounds=4)
+    assert_links(run, uplink=np.array([102, 502, 102, 502]) / 4)
+    assert "an unused job counts as a mean used one" in out
 
 
 @pytest.mark.release_except("-1")
@@ -121,16 +137,17 @@ def test_only_costs_that_rest_on_shares_are_expected(lab):
     status, _, err = lab.run(algorithms=[marina, periodic], optimizer="sgd(0.01)")
     assert status == 0, err
     runs = experiments.load(lab.root / "runs")
-    (note,) = traffic.origins(runs, ["uplink", "rounds", "predicted"])
+    (note,) = origins.notes(runs, ["uplink", "rounds", "predicted"])
     assert note.startswith(f"uplink, time of marina: {EXPECTED}")
 
 
 def test_records_replace_the_shares_of_a_branch(train):
-    run, _, _ = train("trigger", {"form": "switch", "records": True})
+    run, out, _ = train("trigger", {"form": "switch", "records": True})
     assert_links(run, uplink=[7] * 12, downlink=[0] * 12)
-    recorded, expected = traffic.origins([run], ["uplink+downlink", "bytes"])
+    recorded, expected = origins.notes([run], ["uplink+downlink", "bytes"])
     assert recorded == "uplink, downlink of trigger: recorded by the method."
     assert expected.startswith(f"bytes of trigger: {EXPECTED}")
+    assert recorded in out and expected in out and " 7 B 0 B " in out
 
 
 @pytest.mark.filterwarnings("default::UserWarning")

@@ -14,6 +14,7 @@ from bagua_jax.experiments._reports import (
     effects,
     export,
     metrics,
+    origins,
     result_tables,
     rounds,
     seeds,
@@ -142,6 +143,7 @@ class Comparison:
             shown.add(self._question.cost)
         if shown & {"predicted", "network", *costs.PACES}:
             paper.notes.extend(self._prediction_notes())
+        paper.notes.extend(origins.notes(self.runs, [effect.cost]))
         if not effect.field:
             return [paper], paper
         printed, written = self._rows(is_wide)
@@ -190,6 +192,8 @@ class Comparison:
             printed.notes.extend(self._prediction_notes())
         elif "bytes" in shown and "bytes" in axes.known:
             printed.notes.extend(self._server_notes())
+        columns = [axis for axis in axes.known if axis in shown]
+        printed.notes.extend(origins.notes(table.runs, columns))
         narrow = result_tables.of_costs(
             table, axes.drawn, by, gains=self._question.has_gains, rename=rename
         ).table

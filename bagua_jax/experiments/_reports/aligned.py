@@ -13,6 +13,7 @@ from bagua_jax.experiments._reports import (
     colors,
     costs,
     figures,
+    origins,
     result_tables,
     rounds,
     traffic,
@@ -284,6 +285,8 @@ def _label_axis(
         panel.locator_params("x", integer=True)
     if axis == "bytes":
         panel.set_xlabel(traffic.axis([own.runs[0] for own in aligned]))
+    origin = origins.on_axis([run for own in aligned for run in own.runs], axis)
+    panel.set_xlabel(panel.get_xlabel() + drawable(origin))
     scale_costs(panel, costs.UNITS.get(axis, ""), _is_logarithmic(axis, layout))
     if layout.ylim and not layout.xlim:
         _end_at_last_visible_point(panel, *layout.ylim)

@@ -52,6 +52,7 @@ def plot(
         **({"subs": [1], "numticks": 4} if is_log else {"nbins": 3, "min_n_ticks": 3}),
     )
     panel.grid(False, axis="y")
-    panel.set_xlabel(textwrap.fill(figures.plain_text(effect.measure), 24))
+    measure = textwrap.fill(figures.plain_text(effect.measure), 24)
+    panel.set_xlabel(measure + figures.plain_text(effect.origin))
     layout.apply(panel, "x")
     layout.apply(panel, "y")

@@ -139,7 +139,8 @@ def _mark_failures(
 def _label_results(panel: Any, effect: Effect, scale: str) -> None:
     from matplotlib import ticker
 
-    panel.set_ylabel(textwrap.fill(figures.plain_text(effect.measure), 26))
+    name = textwrap.fill(figures.plain_text(effect.measure), 26)
+    panel.set_ylabel(name + figures.plain_text(effect.origin))
     figures.scale_losses(panel, effect.cost or effect.table.metric, scale)
     panel.autoscale(axis="y")
     unit = costs.UNITS.get(effect.quantity)

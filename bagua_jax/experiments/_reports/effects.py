@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from bagua_jax.experiments._reports import (
     costs,
     direction,
+    origins,
     percent,
     rounds,
     seeds,
@@ -140,6 +141,11 @@ class Effect:
     def measure(self) -> str:
         """The name of the results, such as ``steps to test accuracy 90%``."""
         return f"{self._result} on {self.network}" if self.network else self._result
+
+    @property
+    def origin(self) -> str:
+        """Further lines for the results' axis, if some costs were not counted."""
+        return origins.on_axis(self.table.runs, self.cost)
 
     @property
     def _result(self) -> str:

@@ -92,7 +92,8 @@ class HeatMaps:
     def _label(self, panel: Any, title: str, layout: Layout) -> None:
         plain = figures.plain_text
         name = layout.renamed(title, plain)
-        panel.set_title(f"{name}: {plain(self._across.measure)}", fontsize=8)
+        measure = self._across.measure + self._across.origin
+        panel.set_title(f"{name}: {plain(measure)}", fontsize=8)
         for axis, effect, label in (
             (panel.xaxis, self._across, layout.xlabel),
             (panel.yaxis, self._up, layout.ylabel),

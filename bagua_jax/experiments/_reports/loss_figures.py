@@ -15,6 +15,7 @@ _SETTINGS = {"figure.constrained_layout.use": False, "figure.dpi": 150}
 _SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 _ABOVE_INCHES = 0.6  # the titles of the figure and of a panel
 _BELOW_INCHES = 0.55  # ticks and a label
+_LINE_INCHES = 0.17  # a further line of that label
 _LEFT_INCHES = 0.05
 _RIGHT_INCHES = 0.25  # half the label of a last tick
 
@@ -69,7 +70,7 @@ class Figure(NamedTuple):
                 panels[1].plot(*judged, **look, marker="o")
             for panel, name in zip(panels, ("training loss", self.metric), strict=True):
                 panel.set(xlabel=self.axis, ylabel=name)
-                if "bytes" in self.axis:
+                if "bytes" in self.axis.partition("\n")[0]:
                     figures.scale_bytes(panel)
                 figures.scale_losses(panel, name)
                 _simplify_ticks(panel)
@@ -87,6 +88,7 @@ def _arrange(figure: Any, legend: Any) -> None:
     """Fit two panels between their texts; matplotlib's layouts triple the time."""
     width, height = figure.get_size_inches()
     bottom = legend.get_window_extent().y1 / figure.dpi + _BELOW_INCHES
+    bottom += _LINE_INCHES * figure.axes[0].get_xlabel().count("\n")
     for k, panel in enumerate(figure.axes):
         labels = (panel.bbox.x0 - panel.yaxis.get_tightbbox().x0) / figure.dpi
         left = k * width / 2 + labels + _LEFT_INCHES

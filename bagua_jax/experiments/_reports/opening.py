@@ -69,7 +69,8 @@ def _costs(table: Standings, networks: Mapping[str, str]) -> list[str]:
     if len(needed) < 2 or not all(needed):
         return lines
     has_server = traffic.has_server(table.runs)
-    if fewest := _cheapest(leaders, "uplink+downlink" if has_server else "bytes"):
+    on_links = has_server or traffic.records_links(table.runs)
+    if fewest := _cheapest(leaders, "uplink+downlink" if on_links else "bytes"):
         lines.append(
             f"To a {words(table.metric, table.runs)} that "
             f"{'the others' if behind else 'all'} "

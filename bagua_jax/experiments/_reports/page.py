@@ -23,6 +23,7 @@ from bagua_jax.experiments._reports import (
     effect_tables,
     effects,
     opening,
+    origins,
     page_curves,
     percent,
     ranking,
@@ -51,7 +52,7 @@ from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments.config import _server
 from bagua_jax.experiments.config._plans import chosen_plan
 from bagua_jax.experiments.config.names import is_own
-from bagua_jax.experiments.runs import _series, _timetable
+from bagua_jax.experiments.runs import _origins, _series, _timetable
 from bagua_jax.experiments.runs._files import origin
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs._training.links import in_words
@@ -98,7 +99,7 @@ def write(
                 _chart_data(run, name, most, between, timed, steps) for run in own
             ]
         common = {"task": task, "lead": lead, "percent": table.factor}
-        common["costs"] = traffic.usual_costs(members)
+        common["costs"] = traffic.first_costs(members)
         tuned = table.with_subjects()
         color = colors.of_settings(groups)
         tuned_color = colors.of_settings(table.only(tuned.best).groups)
@@ -119,6 +120,8 @@ def write(
         swept += [_effect_data(effect, task) for effect in effects.of_sweep(table)]
         heading *= len(tasks) > 1
         parts["table"] += heading + _results_table(replicas, table)
+        if notes := origins.notes(members, costs.AXES):
+            parts["table"] += f'<p class="note">{html.escape(" ".join(notes))}</p>'
         if links := _links_table(groups):
             parts["links"] += heading + links
         parts["settings"] += heading + _settings_tables(groups)
@@ -236,7 +239,7 @@ def _chart_data(
     }
 
 
-_LARGE_KEYS = ("wire", "staleness", "link_parts", _timetable.KEY)
+_LARGE_KEYS = ("wire", "staleness", "link_parts", _origins.STEPS, _timetable.KEY)
 
 
 def _only_at(steps: np.ndarray, cost: dict[str, Any] | None) -> dict[str, Any] | None:
@@ -483,6 +486,8 @@ def _links_table(groups: Mapping[str, Sequence[Finished]]) -> str:
     rows = ""
     for name, runs in groups.items():
         if parts := runs[0].summary.get("link_parts"):
+            if runs[1:] and traffic.records_links(runs):  # seeds differ in their bytes
+                name += f", seed {runs[0].run.seed}"
             links = (
                 in_words(_named_parts(parts.get(link), runs[0]))
                 for link in ("uplink", "downlink")

@@ -12,6 +12,7 @@ from bagua_jax.experiments._reports import clock as clocks
 from bagua_jax.experiments._reports import (
     colors,
     drawn,
+    origins,
     page,
     percent,
     ranking,
@@ -38,6 +39,7 @@ from bagua_jax.experiments._reports.seeds import (
 from bagua_jax.experiments._reports.terminal import Table, human_bytes
 from bagua_jax.experiments.config import (
     ExperimentConfig,
+    _own_fields,
     _server,
     claims,
 )
@@ -93,7 +95,12 @@ def _write_all(
     console.print(_table(results, console.width))
     caption = _caption(config, results)
     console.print(rounds.worded(caption, (r.found for r in results)), style="dim")
-    if line := _describe_optimizers(results):
+    runs = [result.found for result in results]
+    has_times = clock or config.step_seconds is not None
+    shown_costs = [*traffic.first_costs(runs), *["predicted"] * bool(has_times)]
+    notes = origins.notes(runs, shown_costs)
+    notes += _describe_optimizers(results), _describe_own_fields(config, results)
+    for line in filter(None, notes):
         console.print(line, soft_wrap=True)
     seconds = clocks.of_results(clock, results) if clock else {}
     if clock:
@@ -247,6 +254,13 @@ def _table(results: Sequence[Result], width: int) -> Table:
         columns[_BETWEEN] = lambda s: (
             human_bytes(own["steady"]) if (own := sent[s["label"]]) else "not counted"
         )
+    if "uplink" in traffic.first_costs([result.found for result in results]):
+        links = {
+            "uplink /step": lambda s: link_cell(s, "uplink"),
+            "downlink /step": lambda s: link_cell(s, "downlink"),
+        }
+        speed = {"steps /s": columns.pop("steps /s")}
+        columns = columns | links | speed
     # Columns whose headers have these endings are also shown for diverged runs.
     always_valid = ("/step", "/s")
     rows = []
@@ -275,9 +289,9 @@ def link_cell(summary: dict[str, Any], link: str) -> str:
     return "not counted" if size is None else human_bytes(size)
 
 
-def _bytes_per_step(run: Finished) -> dict[str, float] | None:
+def _bytes_per_step(run: Finished, on_links: bool) -> dict[str, float] | None:
     """Return the traffic of the figure, as ``traffic.sent`` does, if there is any."""
-    if not traffic.has_server([run]):
+    if not (on_links or traffic.has_server([run])):
         facts = run.summary["wire"]
         sent = traffic.sent(run) if facts and facts["bytes_per_worker"] else None
         return sent if sent and cumulative(run.summary["steps"], sent) else None
@@ -339,6 +353,9 @@ def _caption(config: ExperimentConfig, results: Sequence[Result]) -> str:
         "program. "
         + "bytes between nodes: those of a whole node. "
         * (config.per_node > 1)
+        + "uplink, downlink: a worker's bytes to and from a server, or its neighbours "
+        "in gossip, as papers count them. "
+        * ("uplink" in traffic.first_costs([result.found for result in results]))
         + "consensus distance²: mean over workers of |x_i - mean|². steps/s: on this "
         "machine, whose cores all workers share."
     )
@@ -357,6 +374,16 @@ def _describe_optimizers(results: Sequence[Result]) -> str:
         labels.setdefault(name, []).append(label)
     listed = "; ".join(f"{name} for {', '.join(own)}" for name, own in labels.items())
     return f"The optimizers differ: {listed}." * (len(labels) > 1)
+
+
+def _describe_own_fields(config: ExperimentConfig, results: Sequence[Result]) -> str:
+    """Name the fields that entries have changed; empty if there are none."""
+    described = []
+    for result in results:
+        own = {name: getattr(result.run, name) for name in _own_fields.ALLOWED}
+        if changed := [f"{k} {x}" for k, x in own.items() if x != getattr(config, k)]:
+            described.append(f"{', '.join(changed)} for {result.label}")
+    return f"The runs differ: {'; '.join(described)}." if described else ""
 
 
 def _describe_left_out(compared: Comparison) -> Iterable[str]:
@@ -388,8 +415,15 @@ def _draw_figures(
     }
     if traffic.has_nodes([result.found for result in results]):
         axes["bytes"] = f"bytes that a node {sent} to other nodes"
-    if traffic.has_server([result.found for result in results]):
-        axes["bytes"] = "uplink + downlink bytes per client"
+    runs = [result.found for result in results]
+    on_links = traffic.records_links(runs)
+    cost = "bytes"
+    if on_links or traffic.has_server(runs):
+        who = "client" if traffic.has_server(runs) else "worker"
+        axes["bytes"] = f"uplink + downlink bytes per {who}"
+        cost = "uplink+downlink"
+    axes["bytes"] += origins.on_axis(runs, cost)
+    axes["seconds"] += origins.on_axis(runs, "predicted")
     in_rounds = rounds.are_counted([r.found for r in results], bool(config.rounds))
     if in_rounds:
         axes["steps"] = "rounds"
@@ -398,12 +432,12 @@ def _draw_figures(
     for axis, name in axes.items():
         unit = "rounds" if in_rounds and axis == "steps" else axis
         curves = [
-            _make_curve(result, i, unit, metric, seconds.get(result.label))._replace(
-                color=color[result.found.label]
-            )
+            _make_curve(
+                result, i, unit, metric, seconds.get(result.label), on_links
+            )._replace(color=color[result.found.label])
             for i, result in enumerate(results)
             if axis == "steps"
-            or (axis == "bytes" and _bytes_per_step(result.found))
+            or (axis == "bytes" and _bytes_per_step(result.found, on_links))
             or (axis == "seconds" and seconds.get(result.label) is not None)
         ]
         if curves:
@@ -414,7 +448,12 @@ def _draw_figures(
 
 
 def _make_curve(
-    result: Result, style: int, axis: str, metric: str, seconds: np.ndarray | None
+    result: Result,
+    style: int,
+    axis: str,
+    metric: str,
+    seconds: np.ndarray | None,
+    on_links: bool = False,
 ) -> Curve:
     summary, lines = result.found.summary, result.found.metrics
     steps, losses = _series.curve(lines, "train/loss")
@@ -425,7 +464,7 @@ def _make_curve(
     shown = visible(losses)
     steps = steps[shown]
     if axis == "bytes":
-        sent = _bytes_per_step(result.found)
+        sent = _bytes_per_step(result.found, on_links)
         # Runs without counted traffic are not plotted against bytes.
         assert sent
         steps, at = (cumulative(x, sent) for x in (steps, at))

@@ -10,6 +10,7 @@ import shlex
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._experiment import ExperimentConfig
 from bagua_jax.experiments.config._methods import AlgorithmConfig
@@ -38,6 +39,9 @@ def alone(algorithm: AlgorithmConfig, config: ExperimentConfig) -> ExperimentCon
 
     Raises:
         ConfigError: if a value is not valid, or the entry may not change its field.
+
+    Warns:
+        UserWarning: if a simulated clock gives its batches the time of other sizes.
     """
     own = of(algorithm)
     where = f"algorithms.{algorithm.label}"
@@ -49,6 +53,13 @@ def alone(algorithm: AlgorithmConfig, config: ExperimentConfig) -> ExperimentCon
             f"{unknown(path, name, _parameters(algorithm), what)} Of the experiment's "
             f"fields, an entry may change only {', '.join(ALLOWED)}. "
             + _advice(algorithm, others, config)
+        )
+    has_own_batch = own.get("batch_size", config.batch_size) != config.batch_size
+    if has_own_batch and config.step_seconds is not None:
+        warn(
+            f"{where}: step_seconds is the time of a batch of any size, so its batches "
+            f"of {own['batch_size']} take as long as those of {config.batch_size}. For "
+            "a time that grows with the samples, use accumulate instead of batch_size."
         )
     try:
         config = _with(config, {k: x for k, x in own.items() if k in ALLOWED})

@@ -238,6 +238,7 @@ def _distinct_names(runs: Sequence[Finished]) -> list[str]:
     if all(own.get("rounds") for own in settings):  # steps follow from local_steps
         settings = [{k: x for k, x in own.items() if k != "steps"} for own in settings]
     names = [run.label for run in runs]
+    _drop_common_lengths(settings, names)
     # Algorithms are often compared as if they had the same optimizer.
     if len({own.get("optimizer.name") for own in settings} - {None}) > 1:
         optimizers = [own.pop("optimizer.name", "") for own in settings]
@@ -267,6 +268,20 @@ def _distinct_names(runs: Sequence[Finished]) -> list[str]:
         f"{name} ({names[:k].count(name) + 1})" if names.count(name) > 1 else name
         for k, name in enumerate(names)
     ]
+
+
+def _drop_common_lengths(settings: list[dict[str, Any]], labels: list[str]) -> None:
+    """Remove lengths that differ only because some methods count rounds or epochs."""
+    units = [(bool(x.get("rounds")), bool(x.get("local_epochs"))) for x in settings]
+    if len({*units}) == 1 or len({*zip(labels, units, strict=True)}) > len({*labels}):
+        return
+    for own in settings:
+        if own.get("rounds"):
+            own.pop("steps", None)
+    for key in "steps", "rounds", "local_epochs":
+        if len({own[key] for own in settings if own.get(key)}) == 1:
+            for own in settings:
+                own.pop(key, None)
 
 
 def short_name(key: str) -> str:

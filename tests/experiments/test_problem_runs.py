@@ -2,6 +2,7 @@
 
 from functools import partial
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -9,9 +10,11 @@ import pytest
 from pytest import approx
 
 from bagua_jax import experiments, theory
+from bagua_jax._internal.workarounds.numpy_constants import enable_x64
 from bagua_jax.algorithms import ef21, local_sgd
 from bagua_jax.compressors import topk
 from bagua_jax.experiments.config import ConfigError
+from bagua_jax.experiments.tasks import _from_loss, _libsvm
 
 RNG = np.random.default_rng(0)
 A = RNG.normal(size=(4, 6, 2))
@@ -125,6 +128,86 @@ def test_without_an_optimum_the_loss_is_recorded(lab):
         (run,) = train(lab, problem)
     due = squares(np.asarray(run.model()), (A * [1, 0], Y))
     assert run.summary["eval/loss"] == approx(due)
+
+
+def table(kind):
+    rng = np.random.default_rng(1)
+    rows = rng.normal(size=(40, {"wide": 60, "large": 5000}.get(kind, 6)))
+    labels = np.sign(rows[:, 0] if kind == "separable" else rng.normal(size=40))
+    if kind in ("dependent", "unscaled"):
+        rows[:, 1] = 0
+        rows[:, 2] = rows[:, 3] + rows[:, 4]
+    if kind == "unscaled":
+        rows *= [1e-5, 1, 1, 1e-3, 1, 1e-7]
+    if kind == "large":
+        rows[1:] *= rng.random(rows[1:].shape) < 0.02
+    return rows / rows.shape[1] ** 0.5, labels
+
+
+PENALTIES = {"ridge": (0.01, 0.0), "none": (0.0, 0.0), "nonconvex": (0.0, 0.1)}
+
+
+@pytest.mark.release_except(
+    "plain-logistic-nonconvex",
+    "large-logistic-ridge",
+    "unscaled-squares-none",
+    "separable-logistic-none",
+)
+@pytest.mark.filterwarnings("ignore:task. .*no gap")
+@pytest.mark.parametrize("penalty", PENALTIES)
+@pytest.mark.parametrize("name", ["logistic", "squares"])
+@pytest.mark.parametrize(
+    "kind", ["plain", "dependent", "unscaled", "separable", "wide", "large"]
+)
+def test_a_loss_has_every_metric_that_it_has_in_libsvm(tmp_path, kind, name, penalty):
+    rows, labels = table(kind)
+    l2, nonconvex = PENALTIES[penalty]
+    path = tmp_path / "rows.txt"
+    cells = (" ".join(f"{k}:{x}" for k, x in enumerate(row, 1) if x) for row in rows)
+    path.write_text("".join(map("{} {}\n".format, labels, cells)))
+
+    def loss(x, batch):
+        logistic = jnp.logaddexp(0, -batch[1] * (batch[0] @ x)).mean()
+        fit = squares(x, batch) if name == "squares" else logistic
+        return fit + l2 / 2 * x @ x + nonconvex * jnp.sum(x**2 / (1 + x**2))
+
+    data = rows.reshape(4, 10, -1), labels.reshape(4, 10)
+    ours = _from_loss.task_of(theory.from_loss(loss, 0 * rows[0], data))
+    theirs = _libsvm.libsvm(str(path), l2, nonconvex, loss=name)
+    with enable_x64():
+        found, due = (
+            jax.tree.map(float, jax.jit(task.evaluate)(rows[0], task.data(0, 4).test))
+            for task in (ours, theirs)
+        )
+    assert len(due) == (1 if nonconvex else 2)
+    assert {key: found.get(key) for key in due} == approx(due, rel=1e-9)
+
+
+@pytest.mark.release_except("saddle")
+@pytest.mark.parametrize("name", ["saddle", "kink", "unbounded"])
+def test_without_a_least_loss_there_is_no_gap(name):
+    losses = {
+        "saddle": lambda x, batch: squares(x[:2] * x[2:], batch),
+        "kink": lambda x, batch: abs(batch[0] @ x[:2] - batch[1]).mean(),
+        "unbounded": lambda x, batch: squares(x[:2], batch) + x[2],
+    }
+    task = _from_loss.task_of(theory.from_loss(losses[name], np.zeros(4), (A, Y)))
+    with pytest.warns(UserWarning, match="record no distance and no gap"):
+        data = task.data(0, 4)
+    assert {*jax.eval_shape(task.evaluate, np.ones(4), data.test)} == {
+        "loss",
+        "gradient_norm_sq",
+    }
+
+
+def test_a_run_from_before_the_further_metrics_is_kept(lab, monkeypatch):
+    problem = theory.from_loss(squares, np.ones(2), (A, Y))
+    older = _from_loss.as_digested(_from_loss.task_of(problem))
+    with monkeypatch.context() as patch:
+        patch.setattr(_from_loss, "task_of", lambda _: older)
+        (stored,) = train(lab, problem)
+    assert "eval/gradient_norm_sq" not in stored.summary
+    assert train(lab, problem)[0].summary == stored.summary
 
 
 @pytest.mark.release

@@ -49,6 +49,7 @@ def can_replace(
     """
     sizes = {x.n for x in things.values() if isinstance(x, Topology)}
     is_varied = config.sweep.keys() & {"workers", "per_node"}
+    is_varied = is_varied or any("workers" in x.arguments for x in config.algorithms)
     if sizes and (is_varied or sizes != {config.peers}):
         return False
     if not things:

@@ -276,7 +276,8 @@ def _table(results: Sequence[Result], width: int) -> Table:
         )
         rows.append([Text(result.label, "bold"), *cells])
     headers = (rounds.worded(x, (r.found for r in results)) for x in columns)
-    return Table(["algorithm", *headers], rows)
+    optional = ["msgs /step", "messages /step"] if "uplink /step" in columns else []
+    return Table(["algorithm", *headers], rows, optional=optional)
 
 
 def _wire_cell(summary: dict[str, Any], key: str, show: Callable[[float], str]) -> str:

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 
 from bagua_jax.experiments.config import Run
-from bagua_jax.experiments.runs import _origins, _timetable
+from bagua_jax.experiments.runs import _origins, _series, _timetable
 from bagua_jax.experiments.runs._training import reports
 
 PART = "recorded by the method"
@@ -17,7 +17,7 @@ def links_in(lines: Sequence[Mapping[str, Any]]) -> dict[str, np.ndarray]:
     return {
         link: np.array([line.get(name, 0.0) for line in lines if line["step"]])
         for name, link in reports.LINKS.items()
-        if any(name in line for line in lines)
+        if name in _series.names(lines)
     }
 
 

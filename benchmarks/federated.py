@@ -9,6 +9,9 @@ FedAvg and of FedAdam, without dropout, whose keys would differ.
 
 `--processes` instead compares `bagua-jax launch` with one process and with two, each
 on one core of its own (Linux).
+
+`--late` instead compares FedBuff and FedAsync on a simulated clock with FedAvg without
+one, and with FedBuff as an event loop by hand; see late_clients.py.
 """
 
 import argparse
@@ -34,6 +37,7 @@ from bagua_jax.experiments._data.feed import feed
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.runs._processes import machine
 from bagua_jax.experiments.runs._training import train
+from benchmarks import late_clients
 
 RATE = 0.03
 SERVERS = {
@@ -157,9 +161,34 @@ def measure(name, clients, rounds):
     task, times = make_task(CNN(), clients), []
     report = lambda params: times.append(time.process_time())  # noqa: E731
     execute(PROGRAMS[name], task, clients, rounds + 1, "FedAdam", report)
+    return (times[-1] - times[-1 - rounds]) / rounds, peak_gb()
+
+
+def peak_gb():
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     unit = 1 if sys.platform == "darwin" else 1024
-    return (times[-1] - times[-1 - rounds]) / rounds, peak * unit / 1e9
+    return peak * unit / 1e9
+
+
+def in_a_process(name):
+    words = [sys.executable, "-m", "benchmarks.federated", *sys.argv[1:]]
+    return json.loads(subprocess.check_output([*words, "--only", name]))
+
+
+def compare_late_clients(clients, only):
+    if only:
+        machine.keep_freed_memory()
+        seconds = late_clients.seconds_per_update(only, clients)
+        return print(json.dumps([seconds, peak_gb()]))
+    print(f"{machine.processor()}, jax {jax.__version__}; {clients:,} clients")
+    found = {name: in_a_process(name) for name in late_clients.PROGRAMS}
+    print("program   CPU ms per client  / loop  / fedavg  peak GB  / fedavg")
+    for name, (seconds, peak) in found.items():
+        print(
+            f"{name:9} {1e3 * seconds:17.2f} {seconds / found['loop'][0]:7.2f} "
+            f"{seconds / found['fedavg'][0]:9.2f} {peak:8.2f} "
+            f"{peak / found['fedavg'][1]:9.2f}"
+        )
 
 
 def on_one_core(clients: int):
@@ -219,11 +248,19 @@ def compare_models():
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--clients", type=int, default=3400)
+    parser.add_argument("--clients", type=int, help="3,400, or with --late 1,000")
+    parser.add_argument("--late", action="store_true", help="FedBuff and FedAsync")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", choices=PROGRAMS, help="print one result as JSON")
+    parser.add_argument(
+        "--only",
+        choices=[*PROGRAMS, *late_clients.PROGRAMS],
+        help="print one result as JSON",
+    )
     parser.add_argument("--processes", action="store_true", help="one against two")
     flags = parser.parse_args()
+    if flags.late:
+        return compare_late_clients(flags.clients or 1000, flags.only)
+    flags.clients = flags.clients or 3400
     if flags.processes:
         return compare_processes(flags.clients, flags.rounds)
     if flags.only:
@@ -231,8 +268,7 @@ def main():
     has_fedjax, first = importlib.util.find_spec("fedjax") is not None, None
     print(f"{machine.processor()}\nprogram    CPU s per round  ratio  peak GB")
     for name in [*PROGRAMS][: 2 + has_fedjax]:
-        words = [sys.executable, "-m", "benchmarks.federated", *sys.argv[1:]]
-        seconds, peak = json.loads(subprocess.check_output([*words, "--only", name]))
+        seconds, peak = in_a_process(name)
         first = first or seconds
         print(
             f"{name:10} {seconds:15.2f} {seconds / first:6.2f} {peak:8.2f}", flush=True

@@ -371,7 +371,7 @@ REFUSED = [
     (BAGUA, {"seconds": None}, "as a time"),
     (BAGUA, {"step_seconds": "0+1"}, "must be positive"),
     (BAGUA, {"link": "1mbit", "step_seconds": "100ms"}, "staleness=3"),
-    (entry("scaffnew", local_steps=4, random=True), {}, "a coin"),
+    (entry("scaffnew", local_steps=1, probability=0.2), {}, "a coin"),
     (entry("scaffold", 2, local_steps=2), {}, "mean_control, and late ones"),
     (BUFFERED, {"task": "event_loop:task(dtype=bfloat16)"}, "16-bit"),
     (BUFFERED, {"task": "event_loop:task(state=read)"}, "reads the model's state"),

@@ -37,6 +37,8 @@ def find_unequal(roles: Roles, state: Part) -> jax.Array:
         [] int32: 0 if all are equal, else the number of a leaf that is not, from 1.
     """
     unequal = jnp.int32(0)
+    if roles.run._buffer and roles.run.taking == 1:
+        return unequal
     arrays = jax.tree.structure(roles.tree).flatten_up_to(state)
     for number, (leaf, x) in enumerate(zip(roles.leaves, arrays, strict=True), 1):
         is_taken = leaf.role is Role.SERVER and not (leaf.is_remainder or leaf.mean_of)

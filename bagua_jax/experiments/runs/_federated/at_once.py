@@ -217,6 +217,8 @@ def _round(
         def on_first(length: int | None) -> Progress:
             batch = jax.tree.map(lambda x: x[:length], inputs.batch)
             args = numbers, start, changed, inputs._replace(batch=batch), place
+            if kept is not None:  # on one device only, so nothing must round alike
+                return functions.local_step(*args)
             return _apart(is_true, functions.local_step, *args)
 
         if len(lengths) < 2:
@@ -232,9 +234,8 @@ def _round(
 
     def train(table: jax.Array, own: tuple[_Client, Part]) -> tuple[jax.Array, Tree]:
         client, _ = own
-        client = client._replace(
-            facts=versions.with_lag(kept, server.params, client.facts)
-        )
+        facts = versions.with_lag(kept, server.params, client.facts)
+        client = client._replace(facts=facts)
         start = start_of(*own)
 
         def step(position, carry):
@@ -245,7 +246,11 @@ def _round(
 
         changed = pick(functions.round.changing, start)
         carry = changed, blank._replace(state=changed), table
-        changed, last, table = lax.fori_loop(0, client.steps, step, carry)
+        if kept is None:
+            changed, last, table = lax.fori_loop(0, client.steps, step, carry)
+        else:  # with the last step outside, the loop carries one model instead of three
+            carry = lax.fori_loop(0, client.steps - 1, step, carry)
+            changed, last, table = step(client.steps - 1, carry)
         inputs = None
         if functions.round.needs_samples:
             inputs = _inputs(data, client, indices, client.steps - 1)

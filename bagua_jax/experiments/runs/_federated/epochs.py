@@ -89,9 +89,9 @@ class Epochs:
         who, _ = self._source.cohort(step)
         means = _Means(len(who), self._source.needs.records)
         train = self._in_one_call if self._at_once else self._step_by_step
-        if state.versions is not None:
-            facts = self._source.facts(step)
-            kept = _with_newest(state.versions, state.cohort.params, facts)
+        if (timeline := self._run._timeline) and timeline.target is not None:
+            slot = timeline.target[step]
+            kept = _with_newest(state.versions, state.cohort.params, slot)
             state = state._replace(versions=kept)
         outcome = train(state, step, means)
         if outcome is None:

@@ -77,7 +77,9 @@ class Lockstep:
 
             if (kept := state.versions) is not None:
                 newest, _ = roles.model(state)
-                kept = versions.with_newest(kept, newest, turn.batch.facts)
+                kept = versions.with_newest(
+                    kept, newest, turn.batch.facts.job.target[0]
+                )
                 facts = versions.with_lag(kept, newest, turn.batch.facts)
                 turn = turn._replace(batch=turn.batch._replace(facts=facts))
                 state = state._replace(versions=None)

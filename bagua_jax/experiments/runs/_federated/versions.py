@@ -28,10 +28,8 @@ def empty(run: Run, params: Tree) -> Tree:
     return jax.tree.map(lambda x: jnp.zeros((count, *x.shape), x.dtype), params)
 
 
-def with_newest(kept: Tree, newest: Tree, cohort: ClientFacts) -> Tree:
-    """Keep the newest model, if a job starts from it. A repeat changes nothing."""
-    assert cohort.job is not None
-    slot = jnp.asarray(cohort.job.target)[0]
+def with_newest(kept: Tree, newest: Tree, slot: jax.Array) -> Tree:
+    """Keep the newest model, unless its slot is -1. A repeat changes nothing."""
 
     def put(rows: jax.Array, x: jax.Array) -> jax.Array:
         return rows.at[jnp.where(slot < 0, len(rows), slot)].set(x, mode="drop")

@@ -14,6 +14,11 @@ from bagua_jax._internal.workarounds.contexts import TraceContext
 _OFFER = TraceContext[tuple[Briefing, object]]()
 
 
+def current_trace() -> object:
+    """Return a value that differs inside a branch, a loop, jit or vmap."""
+    return get_opaque_trace_state()
+
+
 def offered(briefing: Briefing | None) -> contextlib.AbstractContextManager:
     """Offer a briefing to the steps that are traced inside."""
     if briefing is None:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import math
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 if TYPE_CHECKING:  # `network` imports this module, and must not import JAX
@@ -126,15 +123,6 @@ class Briefing:
     def __post_init__(self):
         if self.facts:
             self.numbers = dict(self.facts.numbers)
-
-    @contextlib.contextmanager
-    def in_a_branch(self) -> Iterator[None]:
-        """Undo the records of a branch, which returns them and may be traced again."""
-        before = dict(self.numbers)
-        try:
-            yield
-        finally:
-            self.numbers.update(dict.fromkeys(self.numbers, math.nan) | before)
 
 
 class NoNumberError(TypeError):

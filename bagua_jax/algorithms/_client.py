@@ -1,9 +1,10 @@
 """The argument ``client`` of an algorithm's step."""
 
+import contextlib
 import dataclasses
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -79,6 +80,7 @@ class Client:
         self.count = count
         self._rounds = rounds
         self._briefing = briefing
+        self._trace = briefings.current_trace()  # the one that records can leave
         self._place: Place | None = briefing.place
         if isinstance(rounds.local_steps, UnequalSteps):
             self._place = rounds.local_steps.place
@@ -194,7 +196,7 @@ class Client:
         names = [*numbers]
         is_single = len(values) == 1
 
-        @self._briefing.in_a_branch()
+        @self._in_a_branch()
         def end(carry):
             old, _ = carry
             new = (exchange(*old),) if is_single else tuple(exchange(*old))
@@ -232,7 +234,7 @@ class Client:
         devices, and the times that follow from them, stay those of the program.
 
         Raises:
-            ValueError: if a value is not a scalar.
+            ValueError: if a value is not a scalar, or bytes are recorded in a branch.
         """
         for name, value in numbers.items():
             if jnp.shape(value):
@@ -244,6 +246,7 @@ class Client:
                 recorded = self._briefing.numbers
                 number = jnp.asarray(value, jnp.result_type(float))
                 if name in LINK_RECORDS:
+                    self._require_own_trace(name)
                     number = _add_bytes(recorded.get(name, jnp.nan), number)
                 recorded[name] = number
 
@@ -251,6 +254,27 @@ class Client:
     def _after_warmup(self) -> jax.Array:
         warmup = self._rounds.warmup_steps
         return self.count - warmup if warmup else self.count
+
+    @contextlib.contextmanager
+    def _in_a_branch(self) -> Iterator[None]:
+        """Undo the records of a branch, which returns them and may be traced again."""
+        numbers = self._briefing.numbers
+        before = dict(numbers)
+        outer = self._trace
+        self._trace = briefings.current_trace()
+        try:
+            yield
+        finally:
+            numbers.update(dict.fromkeys(numbers, jnp.nan) | before)
+            self._trace = outer
+
+    def _require_own_trace(self, name: str) -> None:
+        if self._trace != briefings.current_trace():
+            raise ValueError(
+                f"client.record: {name} cannot leave a branch, a loop, jit or vmap. "
+                "Return the bytes from there, or record them afterwards, as in "
+                f"client.record({name}=jnp.where(send, size, 0))."
+            )
 
     def _read(self, name: str) -> Briefing:
         self._briefing.reads.add(name)

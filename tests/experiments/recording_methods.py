@@ -65,6 +65,8 @@ def trigger(form: str, is_own: bool = False, records: bool = False, *, axis_name
         size = sum(abs(leaf).sum() for leaf in jax.tree.leaves(g))
         send = (size if is_own else client.mean(size)) > 0
         ways = [lambda _: last, lambda _: client.mean(g)]
+        if form == "inside":
+            ways[0] = lambda _: client.record(uplink_bytes=0) or last
         if form == "switch":
             mean = branches.switch(send.astype(int), ways, last, shares=(0.9, 0.1))
         elif form == "update_if":

@@ -125,6 +125,11 @@ def test_an_invalid_size_is_an_error_and_not_a_divergence(train, size):
     assert "uplink_bytes must be finite" in err and "step 3 on worker 1." in err
 
 
+def test_a_record_inside_a_branch_is_refused_with_its_line(train):
+    _, _, err = train("trigger", {"form": "inside"}, status=2)
+    assert "cannot leave a branch" in err and "recording_methods.py, line" in err
+
+
 def test_a_skipped_step_has_sent_its_messages(train):
     run, _, _ = train("faulty", {"size": "4", "nan_step": 2}, steps=3, on_nan="skip")
     assert "train/skipped_by" in run.metrics[-1]

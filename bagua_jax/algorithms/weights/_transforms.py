@@ -12,7 +12,7 @@ import optax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision, remainders, state_fields
 from bagua_jax._internal.extra_args import given_to
-from bagua_jax._internal.local_steps import LINK_RECORDS, Briefing
+from bagua_jax._internal.local_steps import LINK_RECORDS
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.workarounds import differences
 from bagua_jax.algorithms import _client, _first_update
@@ -214,19 +214,19 @@ def _with_warmup(
 
     Pickled transforms of earlier versions pass only the first three arguments.
     """
-    briefing = client._briefing if client else Briefing()
-    numbers = briefing.numbers  # of `client.record`
+    numbers = client._briefing.numbers if client else {}  # of `client.record`
+    branch = client._in_a_branch() if client else lambda function: function
 
     def with_count(state, count):
         return state_fields.changed(state, roles.counter, lambda _: count)
 
     def step_or_warm_up(updates, state, params, plan):
-        @briefing.in_a_branch()
+        @branch
         def regular_step(carry):
             x, new = step(updates, carry[1], params, plan)
             return x, new, {name: numbers[name] for name in carry[2]}
 
-        @briefing.in_a_branch()
+        @branch
         def warm_up(carry):
             x, old, recorded = carry
             mean = primitives.exact_mean(x, plan, axis_name=axis_name)

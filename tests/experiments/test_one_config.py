@@ -5,9 +5,10 @@ import re
 import shlex
 import warnings
 
+import numpy as np
 import pytest
 
-from bagua_jax import experiments
+from bagua_jax import experiments, theory
 from bagua_jax.algorithms import gradient_allreduce
 from bagua_jax.entries import algorithm
 from bagua_jax.experiments import config as configs
@@ -133,6 +134,19 @@ def test_each_task_has_its_own_best_rate(lab):
     rows = json.loads((lab.root / "small-sweep/sweep.json").read_text())["settings"]
     best = {x["settings"]["task"]: x["settings"][RATE] for x in rows if x["best"]}
     assert best == {"libsvm(l2=10)": 0.05, "libsvm(l2=1/100)": 0.3}
+
+
+def test_a_grid_may_list_problems(lab, capsys):
+    def problem(target, workers=2):
+        rows = np.full((workers, 3), target)
+        return theory.from_loss(lambda x, y: ((x - y) ** 2).mean(), np.zeros(1), rows)
+
+    config = {"output": str(lab.root), "steps": 1, "algorithms": [SINGLE]}
+    runs = experiments.run(config, sweep={"task": [problem(1.0), problem(2.0)]})
+    assert [run.model().item() for run in runs] == pytest.approx([0.2, 0.4])
+    assert "uplink" in capsys.readouterr().out
+    with pytest.raises(ConfigError, match="must have equal workers"):
+        experiments.run(config, sweep={"task": [problem(1.0), problem(1.0, 3)]})
 
 
 def test_tasks_with_other_metrics_are_refused_before_training(lab):

@@ -71,6 +71,8 @@ def expand(config: ExperimentConfig, point: Mapping[str, object]) -> ExperimentC
     config = _overrides.expand(config, others)
     for path in of_task:
         name = path.removeprefix("task.")
+        if name == "name":
+            raise ConfigError(f"{path}: list whole tasks, as in task=digits,mnist5k.")
         value = point[path]
         if isinstance(value, _overrides.Drawn):
             value = _overrides._typed(value, _parameter(config.task, name), path)

@@ -12,10 +12,14 @@ from bagua_jax.experiments._reports.figures import drawable
 
 # At the resolution of its file, a text is measured only once.
 _SETTINGS = {"figure.constrained_layout.use": False, "figure.dpi": 150}
+_OPTIONS = {".png": {"pil_kwargs": {"compress_level": 2}}}
+_MAX_MARKERS = 50  # more would hide the other lines
 _SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 _ABOVE_INCHES = 0.6  # the titles of the figure and of a panel
 _BELOW_INCHES = 0.55  # ticks and a label
 _LINE_INCHES = 0.17  # a further line of that label
+_TICKS_INCHES = 0.29
+_LABEL_INCHES = 0.14
 _LEFT_INCHES = 0.05
 _RIGHT_INCHES = 0.25  # half the label of a last tick
 
@@ -67,7 +71,8 @@ class Figure(NamedTuple):
                 panels[0].plot(at, smooth, **look, label=label)
                 faint = {"linestyle": "-", "alpha": 0.15, "linewidth": 0.7}
                 panels[0].plot(at, raw, **look | faint)
-                panels[1].plot(*judged, **look, marker="o")
+                marker = "o" if judged.shape[1] <= _MAX_MARKERS else ""
+                panels[1].plot(*judged, **look, marker=marker)
             for panel, name in zip(panels, ("training loss", self.metric), strict=True):
                 panel.set(xlabel=self.axis, ylabel=name)
                 if "bytes" in self.axis.partition("\n")[0]:
@@ -81,7 +86,7 @@ class Figure(NamedTuple):
             figure.suptitle(drawable(self.title), fontsize=10)
             _arrange(figure, figure.legend(loc="lower center", ncols=columns))
             for path in self.paths:
-                figure.savefig(path)
+                figure.savefig(path, **_OPTIONS.get(path.suffix, {}))
 
 
 def _arrange(figure: Any, legend: Any) -> None:
@@ -95,6 +100,9 @@ def _arrange(figure: Any, legend: Any) -> None:
         right = (k + 1) * width / 2 - _RIGHT_INCHES
         inches = left, bottom, right - left, height - _ABOVE_INCHES - bottom
         panel.set_position(np.divide(inches, [width, height] * 2))
+        # Otherwise each file would measure all ticks again, to place these labels.
+        panel.xaxis.set_label_coords(0.5, -_TICKS_INCHES / inches[3])
+        panel.yaxis.set_label_coords((_LABEL_INCHES - labels) / inches[2], 0.5)
 
 
 def _simplify_ticks(panel: Any) -> None:

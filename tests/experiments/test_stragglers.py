@@ -340,6 +340,28 @@ def test_an_edited_slowdown_trains_again_and_the_model_passes_on(
     assert later.metrics[0]["eval/loss"] == pytest.approx(slower.summary["eval/loss"])
 
 
+def test_reports_show_simulated_time_and_average_seeds_at_equal_times(train, lab):
+    runs = train(entry(SGD, 2, 3), sweep={"seed": "0..1"}, link="1gbit", **RANDOM)
+    folder = str(runs[0].folder.parent)
+    lab.draws = True
+    compared = experiments.compare(folder, panel="predicted")
+    (panel,) = compared.figure.axes
+    assert (panel.get_xlabel(), panel.get_xscale()) == ("seconds, simulated", "linear")
+    records = experiments.frame(runs).dropna(subset="eval/loss")
+    at = [0, 10, 20, 30, 40]
+    until = (records[records["clock/seconds"] <= t].groupby("seed") for t in at)
+    means = [by_seed["eval/loss"].last().mean() for by_seed in until]
+    np.testing.assert_allclose(panel.get_lines()[0].get_data(), [at, means])
+    lab.draws = False
+    status, out, _ = lab.main("compare", folder, "--until", "end")
+    staleness = np.mean([run.summary["clock/staleness_mean"] for run in runs])
+    assert status == 0 and f" {staleness:.1f} " in out
+    assert "as counted before training" in " ".join(out.split())
+    assert '"in time": {"eval/loss"' in Path(folder, "report.html").read_text("utf-8")
+    status, _, err = lab.main("compare", folder, "--network", "10gbit")
+    assert status == 2 and "have a simulated clock" in err
+
+
 REFUSED = [
     (entry(SGD, 1), UNTIMED, "step_seconds: is required with algorithms"),
     (SGD, {"step_seconds": None}, "step_seconds: is required with seconds"),

@@ -5,7 +5,7 @@ import re
 from collections.abc import Sequence
 
 from bagua_jax.experiments._commands.compare_flags import CompareCommand
-from bagua_jax.experiments._reports import costs, effects, rounds, traffic
+from bagua_jax.experiments._reports import costs, effects, rounds, simulated, traffic
 from bagua_jax.experiments._reports.question import Axes
 from bagua_jax.experiments.config.messages import ConfigError, quote
 
@@ -75,7 +75,9 @@ def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
         stated = ()
         in_rounds = "rounds" in known and rounds.are_counted(runs)
         against = ("rounds" if in_rounds else "steps", *usual, "seconds", "predicted")
-        if (axis or command.by) and "predicted" in known:  # these show only the first
+        if all(simulated.has_clock([run]) for run in runs):
+            against = ("predicted", *usual)
+        elif (axis or command.by) and "predicted" in known:  # these show only the first
             against = ("predicted", *against[:-1])
     axes = [axis] if axis in costs.AXES else [*against]
     links = [cost for cost in traffic.COUNTS if cost in (*against, *usual, axis)]
@@ -96,6 +98,8 @@ def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
     result = Panel.read(command.panel).result
     has_network = "predicted" in known or axis in effects.OF_NETWORK
     has_compute = command.compute or result == "time"
+    if simulated.has_clock(runs):
+        has_compute = result != "efficiency"
     if result in costs.PACES and not (has_network and has_compute):
         raise ConfigError(
             f"--panel: {result} is predicted from counted messages, so it needs "

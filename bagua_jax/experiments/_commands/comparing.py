@@ -18,6 +18,7 @@ from bagua_jax.experiments._reports import (
     result_tables,
     rounds,
     seeds,
+    simulated,
     traffic,
 )
 from bagua_jax.experiments._reports.contrasts import Contrasts
@@ -204,6 +205,8 @@ class Comparison:
         return printed, written
 
     def _prediction_notes(self) -> list[str]:
+        if simulated.has_clock(self.table.runs):
+            return simulated.notes(self.runs)
         machine = self._question.machine
         network = machine.network
         kept = {run.settings.get("network", network) for run in self.runs}
@@ -219,11 +222,7 @@ class Comparison:
         if machine.compute.asynchronous:
             caption += " The time to compress is not included."
         if machine.compute.scale:
-            caption += (
-                " Compute times are random, and workers wait for their senders in the "
-                "step that sends, so staleness hides no slow worker. For workers that "
-                "do not wait, use bagua_jax.virtual or `bagua-jax async`."
-            )
+            caption += f" {clock.ALL_WAIT}"
         notes = [rounds.worded(caption, self.runs)]
         if machine.compute.asynchronous:
             notes.append(costs.work_of(self.table.settings.values()).note)

@@ -16,6 +16,7 @@ from bagua_jax.experiments._reports import (
     origins,
     result_tables,
     rounds,
+    simulated,
     traffic,
 )
 from bagua_jax.experiments._reports.costs import Aligned, known_axes
@@ -174,7 +175,9 @@ def plot(
     _label_axis(panel, aligned, axis, between, layout)
 
 
-def _is_logarithmic(axis: str, layout: Layout) -> bool:
+def _is_logarithmic(axis: str, layout: Layout, aligned: Sequence[Aligned]) -> bool:
+    if axis == "predicted" and simulated.has_clock(x.runs[0] for x in aligned):
+        return layout.xscale == "log"
     return layout.xscale == "log" or (layout.xscale == "auto" and axis in _LOGARITHMIC)
 
 
@@ -193,7 +196,7 @@ def _plot(
         if (curve := by_seed(setting, key, axis, layout)) is None:
             continue
         at, values, recorded = curve
-        kept = at > 0 if _is_logarithmic(axis, layout) else at >= 0
+        kept = at > 0 if _is_logarithmic(axis, layout, aligned) else at >= 0
         is_alone = labels.count(label) == 1 and not style.colors
         name = _legend(setting, layout, is_alone, style.details.get(setting.name, ""))
         if not recorded.any():  # a logarithmic axis hides it
@@ -225,8 +228,11 @@ def by_seed(
         return None  # curves from other programs may have no training loss
     if not all(axis in axes for axes in setting.axes):
         return None
-    steps, recorded = _curves_by_seed(setting, key)
-    at = np.mean([axes[axis](steps) for axes in setting.axes], 0)
+    if axis == "predicted" and setting.runs[1:] and setting.runs[0].run.seconds:
+        at, recorded = simulated.at_equal_times(setting.runs, key)
+    else:
+        steps, recorded = _curves_by_seed(setting, key)
+        at = np.mean([axes[axis](steps) for axes in setting.axes], 0)
     if key != _LOSS and layout is None:
         return at, recorded, recorded
     shown = _visible_points(at, recorded.mean(0), layout or _DEFAULT)
@@ -278,6 +284,7 @@ def _label_axis(
     panel: Any, aligned: Sequence[Aligned], axis: str, between: str, layout: Layout
 ) -> None:
     name = rounds.worded(AXES[axis], (own.runs[0] for own in aligned))
+    name = simulated.worded(name, (own.runs[0] for own in aligned))
     panel.set_xlabel(
         f"{name} on {between}" if between and axis == "predicted" else name
     )
@@ -287,7 +294,9 @@ def _label_axis(
         panel.set_xlabel(traffic.axis([own.runs[0] for own in aligned]))
     origin = origins.on_axis([run for own in aligned for run in own.runs], axis)
     panel.set_xlabel(panel.get_xlabel() + drawable(origin))
-    scale_costs(panel, costs.UNITS.get(axis, ""), _is_logarithmic(axis, layout))
+    scale_costs(
+        panel, costs.UNITS.get(axis, ""), _is_logarithmic(axis, layout, aligned)
+    )
     if layout.ylim and not layout.xlim:
         _end_at_last_visible_point(panel, *layout.ylim)
     layout.apply(panel, "x")

@@ -10,6 +10,7 @@ import numpy as np
 from bagua_jax.experiments._reports import (
     direction,
     rounds,
+    simulated,
     traffic,
     work,
 )
@@ -20,6 +21,7 @@ from bagua_jax.experiments._reports.seeds import (
     BASELINE,
     grouped,
 )
+from bagua_jax.experiments.config._waiting import NEVER
 from bagua_jax.experiments.runs import _series
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import ShiftedExponential
@@ -146,6 +148,9 @@ def paces(run: Finished, totals: Mapping[str, float]) -> dict[str, float]:
         return {}
     steps = totals["steps"] or math.nan
     samples = run.run.taking * work.samples(run.run, math.nan) * steps
+    if run.run.algorithm._wait == NEVER:  # only some workers end a batch in a step
+        batches = run.summary["clock/jobs"] - run.summary["clock/unused_jobs"]
+        samples = batches * work.samples(run.run, math.nan)
     compute = totals.get(COMPUTE, math.nan)
 
     def within(seconds: float) -> dict[str, float]:
@@ -170,7 +175,10 @@ def headers(runs: Sequence[Finished]) -> dict[str, str]:
     names["steps"] = rounds.worded("steps", runs)
     names["bytes"] = traffic.header(runs)
     names |= {link: f"{link} bits" for link in traffic.LINKS}
-    return names | {"seconds": "measured s", "predicted": "predicted s"}
+    return names | {
+        "seconds": "measured s",
+        "predicted": simulated.worded("predicted s", runs),
+    }
 
 
 def known_axes(aligned: Sequence[Aligned]) -> list[str]:
@@ -191,6 +199,11 @@ def _available_axes(run: Finished) -> dict[str, Axis]:
     for cost in traffic.COUNTS:
         if facts := traffic.count(run, cost):
             axes[cost] = functools.partial(cumulative, facts=facts)
+    if simulated.has_clock([run]):
+        ends = simulated.seconds(run)
+        axes["predicted"] = functools.partial(
+            np.interp, xp=np.arange(len(ends)), fp=ends
+        )
     if run.timing:
         axes["seconds"] = lambda steps: seconds(run.timing, steps)
     return axes

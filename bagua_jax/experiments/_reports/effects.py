@@ -14,6 +14,7 @@ from bagua_jax.experiments._reports import (
     percent,
     rounds,
     seeds,
+    simulated,
 )
 from bagua_jax.experiments._reports.curves import words
 from bagua_jax.experiments._reports.grid import (
@@ -155,7 +156,8 @@ class Effect:
                 "final best ", "best "
             )
         if self.cost in costs.PACES:
-            return rounds.worded(costs.PACES[self.cost], table.runs)
+            pace = simulated.worded(costs.PACES[self.cost], table.runs)
+            return rounds.worded(pace, table.runs)
         cost = costs.headers(table.runs)[self.cost]
         if costs.UNITS.get(self.cost) == "s":
             cost = cost.removesuffix("s") + "seconds"
@@ -228,6 +230,8 @@ def asked(table: Standings, ends: tuple[float, float] | None = None) -> Effect:
         effect = of_algorithms(table, question.shown)
     else:
         effect = of_field(table, x, question.shown)
+    if simulated.has_clock(effect.table.runs):  # its time has no separate compute
+        return effect
     if question.has_curves or effect.cost not in ("predicted", *costs.PACES):
         return effect
     effect = dataclasses.replace(effect, network=question.machine.network)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from bagua_jax.experiments._reports import percent, seeds, traffic
+from bagua_jax.experiments._reports import percent, seeds, simulated, traffic
 from bagua_jax.experiments._reports.curves import words
 from bagua_jax.experiments._reports.standings import Standings
 
@@ -76,6 +76,9 @@ def _costs(table: Standings, networks: Mapping[str, str]) -> list[str]:
             f"{'the others' if behind else 'all'} "
             f"reach ({_value(table, leaders.target)}), {fewest} sent the fewest bytes."
         )
+    if simulated.has_clock(table.runs) and (first := _cheapest(leaders, "predicted")):
+        target = _value(table, leaders.target)
+        lines.append(f"In simulated time, {first} reached {target} first.")
     fastest = {network: _cheapest(leaders, axis) for network, axis in networks.items()}
     wins = [f"{k} on {_joined(x)}" for k, x in seeds.by_value(fastest).items() if k]
     if wins and not has_server:  # the predictions are of exchanges between peers

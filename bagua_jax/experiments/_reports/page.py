@@ -29,6 +29,7 @@ from bagua_jax.experiments._reports import (
     ranking,
     result_tables,
     rounds,
+    simulated,
     traffic,
 )
 from bagua_jax.experiments._reports.clock import USUAL_NETWORKS, Clock, all_reduce_note
@@ -107,6 +108,11 @@ def write(
         common["work note"] = work.note
         for name, of_seeds in replicas.items():
             of_seeds[0]["means"] = page_curves.of_setting(of_seeds)
+            if simulated.has_clock(groups[name]):
+                setting = table.settings[name]
+                of_seeds[0]["in time"] = page_curves.in_time(
+                    setting, of_seeds[0]["means"]
+                )
             for run in of_seeds:
                 run |= common | {
                     "best": name in table.best,
@@ -120,7 +126,7 @@ def write(
         swept += [_effect_data(effect, task) for effect in effects.of_sweep(table)]
         heading *= len(tasks) > 1
         parts["table"] += heading + _results_table(replicas, table)
-        if notes := origins.notes(members, costs.AXES):
+        if notes := simulated.notes(members) + origins.notes(members, costs.AXES):
             parts["table"] += f'<p class="note">{html.escape(" ".join(notes))}</p>'
         if links := _links_table(groups):
             parts["links"] += heading + links
@@ -189,8 +195,11 @@ def _chart_data(
         run.run.places,
     )
     messages = repr((run.summary["wire"], run.summary.get(_timetable.KEY), nodes))
-    if messages not in timed:
-        timed[messages] = _seconds_by_network(run, between)
+    networks = {}
+    if not simulated.has_clock([run]):  # no other time fits the updates of a clock
+        if messages not in timed:
+            timed[messages] = _seconds_by_network(run, between)
+        networks = timed[messages]
     late = _staleness_counts(run)
     chosen = dict(chosen or page_curves.visible_steps([run]))
     steps, losses = _series.curve(run.metrics, "train/loss")
@@ -222,7 +231,7 @@ def _chart_data(
         "sent": _only_at(drawn, traffic.sent(run)),
         "bytes": traffic.axis([run]),
         **{cost: _only_at(drawn, traffic.count(run, cost)) for cost in traffic.COUNTS},
-        "networks": {k: _only_at(drawn, x) for k, x in timed[messages].items()},
+        "networks": {k: _only_at(drawn, x) for k, x in networks.items()},
         "loss": {
             "step": steps.tolist(),
             "seconds": rounded(seconds(run.timing, steps)) if run.timing else None,
@@ -260,6 +269,8 @@ def _staleness_counts(run: Finished) -> Counter[int]:
         for own in run.summary["staleness"]:
             counts.update({int(steps): count for steps, count in own.items()})
         return counts
+    if simulated.has_clock([run]):  # the table has the staleness of its jobs
+        return Counter()
     stated = run.settings.get("algorithm.staleness")
     return Counter() if stated is None else Counter(np.ravel(stated).tolist())
 
@@ -422,6 +433,16 @@ def _final_row(
     return found | {"steps": summary["steps"]} | sizes | speed
 
 
+def _with_clock(row: Mapping[str, Any], run: Finished) -> dict[str, Any]:
+    """Put totals after the first metric, in place of the bytes of unlike steps."""
+    first, *others = (x for x in row.items() if not x[0].endswith(" per step"))
+    of_clock = (
+        (name.replace("link", "link bytes"), None if np.isnan(x) else x)
+        for name, x in simulated.numbers(run).items()
+    )
+    return dict([first, *of_clock, *others])
+
+
 def _results_table(
     replicas: Mapping[str, Sequence[Mapping[str, Any]]],
     table: Standings,
@@ -431,12 +452,18 @@ def _results_table(
         name: [_final_row(run, table.runs) for run in own]
         for name, own in replicas.items()
     }
+    if simulated.has_clock(table.runs):
+        finals = {
+            name: [*map(_with_clock, rows, table.groups[name])]
+            for name, rows in finals.items()
+        }
     columns = dict.fromkeys(k for own in finals.values() for f in own for k in f)
     seeds = max(map(len, finals.values())) > 1
     gaps = table.differences
     best = table.winners() if gaps else set()
     metrics = {key for run in table.runs for key in run.summary if is_plotted(key)}
     factors = {words(key): percent.factor(key, table.runs) for key in metrics}
+    factors["unused jobs"] = 100
     headers = [rounds.worded(x, table.runs) for x in columns]
     gap_cells = dict.fromkeys(finals, "<td></td>" if gaps else "") | {
         name: f'<td data-value="{gap.mean!r}">'

@@ -5,8 +5,9 @@ from typing import Any
 
 import numpy as np
 
-from bagua_jax.experiments._reports import seeds
+from bagua_jax.experiments._reports import aligned, costs, seeds
 from bagua_jax.experiments._reports.curves import visible
+from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments.runs import _series
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -59,6 +60,21 @@ def of_setting(runs: Sequence[Mapping[str, Any]]) -> dict[str, _Curve]:
         for key in by_run[0]
         if all(key in curves for curves in by_run)
     }
+
+
+def in_time(setting: costs.Aligned, keys: Iterable[str]) -> dict[str, _Curve]:
+    """Return mean curves against simulated seconds ``x``, as figures have them."""
+    curves = {}
+    for key in keys:
+        if curve := aligned.by_seed(setting, key, "predicted", Layout()):
+            at, values, _ = curve
+            mean, error = seeds.band_over_seeds(values.clip(-_LARGEST, _LARGEST))
+            curves[key] = {
+                "x": rounded(at),
+                "y": mean.tolist(),
+                "error": rounded(error),
+            }
+    return curves
 
 
 def _of_run(run: Mapping[str, Any]) -> dict[str, _Curve]:

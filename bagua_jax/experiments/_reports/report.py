@@ -18,6 +18,7 @@ from bagua_jax.experiments._reports import (
     ranking,
     result_tables,
     rounds,
+    simulated,
     traffic,
 )
 from bagua_jax.experiments._reports.clock import Clock
@@ -92,17 +93,22 @@ def _write_all(
 ) -> None:
     folder, results = Path(config.output) / config.experiment, compared.results
     console.print(f"\n{headline}", style="bold")
-    console.print(_table(results, console.width))
-    caption = _caption(config, results)
-    console.print(rounds.worded(caption, (r.found for r in results)), style="dim")
     runs = [result.found for result in results]
+    seconds = clocks.of_results(clock, results) if clock else {}
+    if simulated.has_clock(runs):
+        seconds = {result.label: simulated.seconds(result.found) for result in results}
+        console.print(_table_with_clock(results))
+        caption = " ".join([simulated.TOTALS, *simulated.notes(runs)])
+    else:
+        console.print(_table(results, console.width))
+        caption = rounds.worded(_caption(config, results), runs)
+    console.print(caption, style="dim")
     has_times = clock or config.step_seconds is not None
     shown_costs = [*traffic.first_costs(runs), *["predicted"] * bool(has_times)]
     notes = origins.notes(runs, shown_costs)
     notes += _describe_optimizers(results), _describe_own_fields(config, results)
     for line in filter(None, notes):
         console.print(line, soft_wrap=True)
-    seconds = clocks.of_results(clock, results) if clock else {}
     if clock:
         console.print(clocks.table(clock, seconds, compared.results))
         console.print(clocks.assumptions(clock, results), style="dim")
@@ -280,6 +286,20 @@ def _table(results: Sequence[Result], width: int) -> Table:
     return Table(["algorithm", *headers], rows, optional=optional)
 
 
+def _table_with_clock(results: Sequence[Result]) -> Table:
+    metric = _first_metric(results)
+    runs = [result.found for result in results]
+    factor = percent.factor(f"eval/{metric}", runs)
+    rows = []
+    for result in results:
+        summary = result.found.summary
+        final = percent.text(summary[f"eval/{metric}"], factor)
+        final = "diverged" if summary["diverged"] else final
+        of_clock = simulated.cells([result.found]).values()
+        rows.append([Text(result.label, "bold"), final, *of_clock])
+    return Table(["algorithm", words(metric, runs), *simulated.COLUMNS], rows)
+
+
 def _wire_cell(summary: dict[str, Any], key: str, show: Callable[[float], str]) -> str:
     return show(summary["wire"][key]) if summary["wire"] else "not counted"
 
@@ -417,7 +437,9 @@ def _draw_figures(
     if traffic.has_nodes([result.found for result in results]):
         axes["bytes"] = f"bytes that a node {sent} to other nodes"
     runs = [result.found for result in results]
-    on_links = traffic.records_links(runs)
+    on_links = traffic.records_links(runs) or simulated.has_clock(runs)
+    if simulated.has_clock(runs):
+        axes["seconds"] = "seconds, simulated"
     cost = "bytes"
     if on_links or traffic.has_server(runs):
         who = "client" if traffic.has_server(runs) else "worker"

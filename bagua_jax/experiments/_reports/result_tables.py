@@ -13,6 +13,7 @@ from bagua_jax.experiments._reports import (
     percent,
     ranking,
     seeds,
+    simulated,
     traffic,
 )
 from bagua_jax.experiments._reports.curves import words
@@ -65,7 +66,11 @@ def among(table: Standings) -> str:
 def few_evaluations(runs: Sequence[Finished]) -> list[str]:
     """Explain curves that are a straight line because ``eval_every`` is too large."""
     configs = [run.run for run in runs if run.run]
-    if configs and all(2 < x.steps < x.eval_every for x in configs):
+    are_few = (
+        x.seconds <= x.eval_every if x.seconds else 2 < x.steps < x.eval_every
+        for x in configs
+    )
+    if configs and all(are_few):
         return [
             "Only the start and the end were evaluated. For curves, lower eval_every."
         ]
@@ -153,6 +158,9 @@ def of_costs(
             else:
                 cells.append(cost_text(axis, mean, error if errors else math.nan))
         columns[headers[axis]] = cells
+    if "predicted" in axes and simulated.has_clock(table.runs):
+        of_clock = [*map(simulated.cells, table.groups.values())]
+        columns |= {x: [row[x] for row in of_clock] for x in simulated.OF_WAITING}
     notes = [*_target_notes(table, axes), *ranking_notes(table, by)]
     if gains:
         baseline = baselines.of_rows(table)
@@ -181,7 +189,8 @@ def _cost_headers(table: Standings) -> dict[str, str]:
 
 
 def _gain_header(table: Standings, rename: Callable[[str], str] = str) -> str:
-    return f"gain in {table.question.cost} over {rename(baselines.of_rows(table).name)}"
+    cost = simulated.worded(table.question.cost, table.runs)
+    return f"gain in {cost} over {rename(baselines.of_rows(table).name)}"
 
 
 def target_line(table: Standings) -> str:
@@ -226,6 +235,9 @@ def cost_records(
             record |= gain_record(table, gain_header, points[name])
         if table.question.until is not None:
             record[Appended("seeds that reach the target")] = reached[name]
+        if simulated.has_clock(table.runs):
+            of_clock = simulated.means(table.groups[name])
+            record |= {Appended(x): of_clock[x] for x in simulated.OF_WAITING}
         records.append(record | field_record(table, name))
     return records
 

@@ -1,0 +1,144 @@
+"""What reports show of runs whose config has a clock."""
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+
+import numpy as np
+
+from bagua_jax.experiments._reports import traffic
+from bagua_jax.experiments._reports.curves import cumulative
+from bagua_jax.experiments._reports.terminal import human_bytes
+from bagua_jax.experiments.config import Conditions, ConfigError
+from bagua_jax.experiments.config._timeline import SECONDS
+from bagua_jax.experiments.runs import _series
+from bagua_jax.experiments.runs.finished import Finished
+
+_POINTS = 500  # of a curve that has a value in every step
+_FORMATS: dict[str, Callable[[float], str]] = {
+    "simulated s": lambda x: f"{x:,.0f}" if x >= 100 else f"{x:.3g}",
+    "total uplink": human_bytes,
+    "total downlink": human_bytes,
+    "mean staleness": "{:.1f}".format,
+    "unused jobs": "{:.1%}".format,
+}
+COLUMNS = [*_FORMATS]
+OF_WAITING = COLUMNS[-2:]
+TOTALS = "Totals are of all workers and the whole run."
+
+
+def has_clock(runs: Iterable[Finished]) -> bool:
+    """Return whether some run has simulated seconds."""
+    return any(SECONDS in run.summary for run in runs)
+
+
+def worded(text: str, runs: Iterable[Finished]) -> str:
+    """Call the axis ``predicted`` simulated, if it is."""
+    return text.replace("predicted", "simulated") if has_clock(runs) else text
+
+
+def require_no_clock(config: Conditions | None) -> None:
+    """Refuse to predict another time for a run."""
+    if config and config.step_seconds is not None:
+        raise ConfigError(
+            f"--network: the runs of {config.experiment} have a simulated clock "
+            "(step_seconds), which decides their updates, so no other time fits them. "
+            "Remove the flag, and vary the config's link or step_seconds instead."
+        )
+
+
+def seconds(run: Finished) -> np.ndarray:
+    """Return the time after 0, 1, 2, ... steps."""
+    return _series.curve(run.metrics, SECONDS)[1]
+
+
+def at_equal_times(runs: Sequence[Finished], key: str) -> tuple[np.ndarray, np.ndarray]:
+    """Return times, [k], and the newest value of each seed by then, [seeds, k].
+
+    The runs have the same ``seconds``. The times end where one of them has diverged.
+    """
+    config = runs[0].run
+    assert config.seconds is not None
+    curves = [_series.curve(run.metrics, key) for run in runs]
+    times = [seconds(run)[steps] for run, (steps, _) in zip(runs, curves, strict=True)]
+    interval = config.seconds / _POINTS
+    if key.startswith(("eval/", "consensus/")):  # exact at multiples of eval_every
+        interval = math.ceil(interval / config.eval_every) * config.eval_every
+    begin = max(x[0] for x in times)
+    end = min(
+        x[-1] if run.summary["diverged"] else config.seconds
+        for run, x in zip(runs, times, strict=True)
+    )
+    at = np.unique(np.append(np.arange(0, end, interval), end).round(9).clip(begin))
+    if "accuracy" in key and at[0] == 0 < at[-1]:  # the untrained model
+        at = at[1:]
+    newest = (x.searchsorted(at, "right") - 1 for x in times)
+    return at, np.array([y[k] for (_, y), k in zip(curves, newest, strict=True)])
+
+
+def numbers(run: Finished) -> dict[str, float]:
+    """Return the values of :data:`COLUMNS`; NaN if one is unknown."""
+    summary = run.summary
+
+    def total(link: str) -> float:
+        bits = traffic.link_bits(run, link)
+        if not bits:
+            return math.nan
+        return run.run.workers * float(cumulative(summary["steps"], bits)) / 8
+
+    values = (
+        summary.get(SECONDS, math.nan),
+        total("uplink"),
+        total("downlink"),
+        summary.get("clock/staleness_mean", math.nan),
+        summary.get("clock/unused_jobs", math.nan) / summary.get("clock/jobs", 1),
+    )
+    return dict(zip(COLUMNS, values, strict=True))
+
+
+def means(runs: Sequence[Finished]) -> dict[str, float]:
+    """Average :func:`numbers` over the seeds of a setting."""
+    rows = [*map(numbers, runs)]
+    return {name: float(np.mean([row[name] for row in rows])) for name in COLUMNS}
+
+
+def cells(runs: Sequence[Finished]) -> dict[str, str]:
+    """Format :func:`means`."""
+    return {
+        name: "-" if math.isnan(x) else _FORMATS[name](x)
+        for name, x in means(runs).items()
+    }
+
+
+def notes(runs: Sequence[Finished]) -> list[str]:
+    """Say what the time consists of, what the columns mean, and who was not heard."""
+    runs = [run for run in runs if has_clock([run])]
+    if not runs:
+        return []
+    messages = "without a link, messages take no time"
+    if links := dict.fromkeys(run.run.link for run in runs if run.run.link):
+        messages = (
+            "messages take the time of their bytes, as counted before training, on "
+            f"each worker's own link of {' or '.join(links)}"
+        )
+    lines = [
+        f"Time is simulated from step_seconds and slowdown; {messages}.",
+        "Staleness: the updates or exchanges during a job.",
+        "Unused jobs were cancelled, or unfinished at the end.",
+    ]
+    batches = {(run.run.step_seconds, run.run.batch_size) for run in runs}
+    if len(batches) > len(dict(batches)):
+        lines.append(
+            "Batches of different sizes take the same step_seconds here; accumulate "
+            "makes a larger one take longer."
+        )
+    unheard: dict[str, set[int]] = {}
+    for run in runs:
+        unheard.setdefault(run.label, set()).add(run.summary["clock/unheard_workers"])
+    spans = [
+        f"{' to '.join(map(str, sorted({min(counts), max(counts)})))} in {label}"
+        for label, counts in unheard.items()
+        if any(counts)
+    ]
+    if spans:
+        lines.append(f"Workers whose data were never used: {'; '.join(spans)}.")
+    return lines

@@ -29,6 +29,7 @@ CASES: list[tuple[str, dict[str, Any]]] = [
     ("compressed_mean", {"plan": "all_gather", "delta": 0.25, "workers": 16}),
     ("decentralized", {"topology": "ring", "workers": 32, "learning_rate": 0.002}),
     ("local_sgd", {"local_steps": 32, "workers": 1000, "learning_rate": 0.002}),
+    ("fedavg", {"local_steps": 100, "learning_rate": 0.002}),
 ]
 
 

@@ -98,10 +98,12 @@ def worst_case(
         learning_rate: a number or an array.
         momentum: of the SGD that a name is chained with, as for :func:`predict`.
         delta: in (0, 1]; stands for every compressor with
-            :math:`\|C(v) - v\|^2 \le (1 - \delta) \|v\|^2`, such as top-k.
+            :math:`E\|C(v) - v\|^2 \le (1 - \delta) \|v\|^2`, such as top-k. A random
+            one needs fresh draws, and the rate then holds in expectation.
         omega: at least 0; stands for every unbiased compressor with independent draws
             and :math:`E\|C(v) - v\|^2 \le \omega \|v\|^2`, such as
-            ``randk(q, mask="private")``. The default mask of ``randk`` is not covered.
+            ``randk(q, mask="private")``. The default mask of ``randk`` is covered only
+            if the method draws it for each worker, as ``compressed_sgd`` does.
             Both constants may be dicts by argument, as in ``omega={"up": 3}``.
             One number alone holds for both in ``make(learning_rate, up, down)``.
         shared_optimum: whether to assume that all losses have the same minimizer.

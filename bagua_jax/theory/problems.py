@@ -124,8 +124,9 @@ def quadratic(
         curvature: h: [d], equal for all workers, or [n, d]; positive.
         targets: b [n, d]; ``None``: random, with optimum 0 and heterogeneity zeta.
         zeta: root mean square over workers of the gradient's norm at the optimum.
-        sigma: standard deviation of the gradient's noise: a number, [n] with one for
-            each worker, or [n, d].
+        sigma: standard deviation of the gradient's noise per element: a number, [n]
+            with one for each worker, or [n, d]. :func:`nonconvex_bound` takes that of
+            the whole vector, which is ``sigma * sqrt(d)``.
         seed: seed of the random targets.
 
     Returns:

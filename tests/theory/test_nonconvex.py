@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 
-from bagua_jax import theory
+from bagua_jax import algorithms, compressors, theory
 from bagua_jax.theory._by_name import AXIS
 from bagua_jax.theory._nonconvex import semidefinite, splitting
 from bagua_jax.theory._proofs import symmetry
@@ -24,6 +24,7 @@ from tests.theory.test_worst_case import (
     unstable_tracker,
     worker,
 )
+from tests.theory.test_worst_case import prove as prove_rate
 
 USUAL = {
     "workers": 4,
@@ -242,6 +243,53 @@ def test_a_refusal_says_why(name):
     algorithm, given, words = REFUSED[name]
     with pytest.raises(ValueError, match=f"nonconvex_bound: .*{words}"):
         prove(algorithm, **given)
+
+
+def with_topk(rate):
+    tx = algorithms.ef_sgd(compressors.topk(0.5), axis_name=AXIS)
+    return optax.chain(tx, optax.sgd(rate))
+
+
+PARTICULAR = r"a particular compressor.*delta=c\.facts\.delta\(d\)"
+PLAN = "'scatter_reduce'.*Pass plan='all_gather'"
+CAUSES = {
+    "500 steps": ("diloco", {"local_steps": 500}, "period has 500 steps.*fewer local"),
+    "5000 steps": ("fedavg", {"local_steps": 5000}, "by 5,000.*fewer local steps"),
+    "top-k": ("ef_sgd", {"compressor": "topk(0.1)"}, PARTICULAR),
+    "rand-k": ("compressed_sgd", {"compressor": "randk(0.5)"}, PARTICULAR),
+    "default": ("low_precision_decentralized", {}, PARTICULAR),
+    "enclosed": (with_topk, {}, PARTICULAR),
+    "no compressor": (descent(lambda g, t: jnp.sign(g)), {}, "It applies sign"),
+    "FedAvg": ("FedAvg", {}, r"written CALLER\('fedavg', local_steps=10, \.\.\.\)"),
+    "QSGD": ("qsgd", {}, r"written CALLER\('compressed_sgd', omega="),
+    "FedAdam": ("FedAdam", {}, "second moment"),
+    "plan": ("compressed_mean", {"omega": 3}, PLAN),
+    "plan of many": ("diloco", {"omega": 3, "local_steps": 2, "workers": 100}, PLAN),
+}
+
+
+@pytest.mark.release_except("500 steps", "top-k", "no compressor", "QSGD", "plan")
+@pytest.mark.parametrize("name", CAUSES)
+def test_both_proofs_name_the_true_cause(name):
+    algorithm, given, words = CAUSES[name]
+    for caller, call in ("nonconvex_bound", prove), ("worst_case", prove_rate):
+        with pytest.raises(ValueError, match=words.replace("CALLER", caller)):
+            call(algorithm, **given)
+
+
+@pytest.mark.release_except("33")
+@pytest.mark.parametrize("local_steps", [33, 100])
+def test_many_local_steps_get_a_bound_that_says_how_to_read_it(local_steps):
+    problem = theory.quadratic(4, np.ones(9), zeta=1.0, sigma=1.0)
+    run = {"local_steps": local_steps, "learning_rate": 0.002}
+    path = theory.trajectory("fedavg", problem, **run, steps=1999, start=0.1)
+    exact = np.mean([energy.total - energy.consensus for _, energy in path])
+    sigma = problem.sigma * problem.d**0.5
+    found = prove("fedavg", **run, steps=2000, initial_gap=0.045, sigma=sigma)
+    assert 0.15 < exact / found.bound <= 1
+    text = " ".join(found.assumptions.split())
+    assert "pass problem.sigma * sqrt(problem.d)" in text
+    assert "server's model, can be above the bound" in text
 
 
 def test_a_large_proof_is_refused_before_the_search(monkeypatch):

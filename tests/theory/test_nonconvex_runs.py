@@ -6,7 +6,7 @@ import numpy as np
 import optax
 import pytest
 
-from bagua_jax import compressors, theory
+from bagua_jax import compressors, experiments, theory
 from bagua_jax.theory._by_name import AXIS, update, with_sgd
 from tests.theory.test_nonconvex import prove, right_side
 from tests.theory.test_worst_case import draw, mean, send, worker
@@ -140,6 +140,56 @@ def test_diana_attains_its_bound_on_a_quadratic():
     losses = {"workers": n, "initial_gap": start**2 / 2, "sigma": 0}
     found = prove("diana", omega=omega, learning_rate=rate, steps=1000, **losses)
     assert 0.99 < np.mean(squares) / found.bound <= 1
+
+
+def cohort_bound(n, m, **given):
+    """The recipe of docs/theory.md."""
+    return prove("fedavg", workers=n, omega=n * (n - m) / (m * (n - 1)), **given).bound
+
+
+def exact_with_cohorts(n, m, local_steps, learning_rate, steps, sigma, initial_gap):
+    """Return E|grad f|^2 [rounds, local steps] for f_i = (x - c_i)^2 / 2, zeta = 1."""
+    q = 1 - learning_rate
+    decay = q ** (2 * np.arange(local_steps + 1))
+    noise = (learning_rate * sigma) ** 2 * (1 - decay) / (1 - q * q)
+    of_cohort = (n - m) / (m * (n - 1)) * (1 - q**local_steps) ** 2
+    square = 2 * initial_gap
+    rows = []
+    for _ in range(steps // local_steps):
+        rows.append((square * decay + noise / n)[:-1])
+        square = square * decay[-1] + noise[-1] / m + of_cohort
+    return np.array(rows)
+
+
+@pytest.mark.release_except("8-2-1-0.1")
+@pytest.mark.parametrize(
+    ("n", "m", "local_steps", "rate"),
+    [(8, 2, 1, 0.1), (8, 7, 5, 0.05), (3, 1, 2, 0.1), (3400, 10, 10, 0.01)],
+)
+def test_omega_covers_the_exact_value_of_sampled_clients(n, m, local_steps, rate):
+    run = {"local_steps": local_steps, "learning_rate": rate, "steps": 30_000}
+    exact = exact_with_cohorts(n, m, **run, sigma=1, initial_gap=1).mean()
+    assert 0.1 < exact / cohort_bound(n, m, **run) <= 1
+
+
+def test_omega_covers_a_config_with_sampled_clients(tmp_path):
+    centres = np.repeat([-1.0, 1.0], 4)[:, None]
+    problem = theory.from_loss(lambda x, c: ((x - c) ** 2).mean() / 2, 1.0, centres)
+    config = {"participation": 2, "steps": 6000, "eval_every": 2, "output": tmp_path}
+    (run,) = experiments.run(
+        config | {"optimizer": {"name": "sgd", "learning_rate": 0.1}},
+        task=problem,
+        algorithms=["fedavg(local_steps=2)"],
+        figures=False,
+    )
+    of_server = np.mean([x["eval/gradient_norm_sq"] for x in run.metrics[:-1:2]])
+    given = {"local_steps": 2, "learning_rate": 0.1, "steps": 6000}
+    given |= {"sigma": 0, "initial_gap": 0.5}
+    exact = exact_with_cohorts(8, 2, **given)[:, 0].mean()
+    assert of_server == pytest.approx(exact, rel=0.15)  # its standard error is 6 %
+    of_all_steps = of_server * (1 + 0.9**2) / 2
+    without_sampling = prove("fedavg", workers=8, **given).bound
+    assert without_sampling < of_all_steps <= cohort_bound(8, 2, **given)
 
 
 def drawn_method(rng, n):

@@ -15,7 +15,7 @@ from bagua_jax.theory import _arguments
 from bagua_jax.theory._derived.step import NoPredictionError
 from bagua_jax.theory._nonconvex import splitting
 from bagua_jax.theory._nonconvex.theorem import Theorem
-from bagua_jax.theory._proofs import reading, rounding
+from bagua_jax.theory._proofs import clock, reading, rounding
 from bagua_jax.theory._proofs.period import Problems
 from bagua_jax.theory._proofs.request import NEEDS_FLOAT64, Request, as_list
 from bagua_jax.theory._proofs.steps import TooLargeError
@@ -153,8 +153,10 @@ def nonconvex_bound(
         sigma: each worker's gradient has independent, unbiased noise whose expected
             squared norm, over all parameters, is at most :math:`\sigma^2`. Batches that
             are drawn with replacement are independent; reshuffled epochs are not.
+            The ``sigma`` of :func:`quadratic` is per element; multiply it by sqrt(d).
         zeta: :math:`\frac1n \sum_i \|\nabla f_i - \nabla f\|^2 \le \zeta^2` at every
-            point, not only at an optimum.
+            point, not only at an optimum. Quadratics whose curvatures differ between
+            workers have no such bound.
         momentum: of the SGD that a name is chained with; a number or an array. An
             algorithm's own momentum, as of ``ef21_sgdm``, belongs in ``options``.
         delta: stands for every contractive compressor, as for :func:`worst_case`.
@@ -186,7 +188,7 @@ def nonconvex_bound(
     Notes:
         A method that treats its workers alike can have 16,384 of them. Another, such
         as gossip, can have 64, with 256 stored vectors, gradients and compressions in
-        all. A period may have 32 steps, and a warm-up 127. The proof has a matrix for
+        all. A period may have 128 steps, and a warm-up 127. The proof has a matrix for
         each of these steps and each eigenspace of the graph, and the sum of their
         rows^6 may be 5e9. A delay of 32 steps is near this limit, and takes about a
         minute. Larger cases are refused before the search. If the learning rate is
@@ -284,7 +286,11 @@ class _Proofs:
 
 
 def _require_few(workers: int, period: int) -> None:
-    del period  # the size of the proof is only linear in it
+    if period > clock.MAX_PERIOD:
+        raise NoPredictionError(
+            f"it is too large. Its period has {period:,} steps, and the limit is "
+            f"{clock.MAX_PERIOD}. {reading.SHORTER_PERIOD}"
+        )
     if workers > _MAX_UNLIKE_WORKERS:
         raise TooLargeError(
             f"it is too large. The limit is {_MAX_UNLIKE_WORKERS} workers"
@@ -339,8 +345,10 @@ def _of_losses(losses: _Losses) -> list[str]:
         f"each loss f_i is {smoothness:g}-smooth, and may be nonconvex",
         f"their mean f starts at most initial_gap = {gap:g} above its infimum",
         "gradients have independent, unbiased noise with E|noise|^2 <= sigma^2 = "
-        f"{sigma**2:g}",
-        f"the mean of |grad f_i - grad f|^2 is at most zeta^2 = {zeta**2:g} everywhere",
+        f"{sigma**2:g}, summed over all parameters. theory.quadratic has a sigma per "
+        "element, so pass problem.sigma * sqrt(problem.d)",
+        f"the mean of |grad f_i - grad f|^2 is at most zeta^2 = {zeta**2:g} "
+        "everywhere, which is never true of quadratics with unequal curvatures",
     ]
 
 
@@ -355,7 +363,13 @@ def _of_code(proofs: list[_Proofs]) -> list[str]:
         f"{splitting.ROUNDING:g} are equal"
     ]
     steps = (step for each in proofs for step in each.code.method.prefix)
-    if any(len(step.probabilities) > 1 for step in steps):
+    has_coin = any(len(step.probabilities) > 1 for step in steps)
+    if has_coin or any(len(each.code.method.cycle) > 1 for each in proofs):
+        lines += [
+            "the mean is over all steps, including local steps. A mean over rounds, as "
+            "of a server's model, can be above the bound"
+        ]
+    if has_coin:
         lines += ["the bound holds in the mean over fresh coins that all workers share"]
     if any(each.code.has_second_gradient for each in proofs):
         lines += ["it takes a second gradient, so the constants need sigma = 0"]

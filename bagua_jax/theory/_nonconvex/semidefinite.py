@@ -5,6 +5,7 @@ Each *round* therefore solves only roughly, in the units of the last round's ans
 there, that answer is zero and each of its matrices is the identity.
 """
 
+import functools
 import importlib
 from typing import Any, NamedTuple
 
@@ -194,8 +195,14 @@ def _inverse_root(matrix: np.ndarray) -> np.ndarray:
 
 def _packed(matrices: np.ndarray) -> np.ndarray:
     """Return the triangles of symmetric matrices, as the solver stores them."""
-    rows, columns = np.nonzero(np.tri(matrices.shape[-1]))
-    return matrices[..., rows, columns] * np.where(rows == columns, 1, 2**0.5)
+    rows, columns, weights = _triangle(matrices.shape[-1])
+    return matrices[..., rows, columns] * weights
+
+
+@functools.cache
+def _triangle(size: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    rows, columns = np.nonzero(np.tri(size))
+    return rows, columns, np.where(rows == columns, 1, 2**0.5)
 
 
 def _unpacked(entries: np.ndarray, size: int) -> np.ndarray:

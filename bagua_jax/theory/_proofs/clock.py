@@ -9,7 +9,7 @@ A random key that is new in every period has an infinite drift.
 
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -40,7 +40,8 @@ SAME_COIN = str(
     coins.refusal("the key of its coin can occur again, so it is not fresh")
 )
 
-MAX_PERIOD = 32
+MAX_PERIOD = 128
+_USUAL_PERIOD = 32
 _WARMUPS = 2, 16, 128
 _FRESH = math.inf
 _OF_KEYS = "random_clone", "random_split", "random_unwrap", "random_wrap"
@@ -81,18 +82,49 @@ def step(
 
 
 def find_period(program: Program) -> tuple[int, int]:
-    """Return a step and a period with which the steps from there repeat for ever."""
+    """Return a step and a period with which the steps from there repeat for ever.
+
+    A period above ``MAX_PERIOD`` is found only if the step counts modulo that number.
+    """
     clocks = [[*map(_Value, start(program))]]
-    for warmup, period in itertools.product(_WARMUPS, range(1, MAX_PERIOD + 1)):
-        while len(clocks) <= warmup + period:
+
+    def at(step: int) -> list[_Value]:
+        while len(clocks) <= step:
             clocks.append(_tick(program, clocks[-1])[0])
-        if _repeats(program, clocks[warmup], clocks[warmup + period], period):
-            return warmup, period
+        return clocks[step]
+
+    def among(periods: Iterable[int]) -> tuple[int, int] | None:
+        for warmup, period in itertools.product(_WARMUPS, periods):
+            if _repeats(program, at(warmup), at(warmup + period), period):
+                return warmup, period
+        return None
+
+    if short := among(range(1, _USUAL_PERIOD + 1)):
+        return short
+    modulus = _modulus(program, *clocks[-2:])
+    counted = [modulus] if _USUAL_PERIOD < modulus <= _MAX_DRIFT else []
+    if long := among(counted) or among(range(_USUAL_PERIOD + 1, MAX_PERIOD + 1)):
+        return long
+    refusal = f"its steps do not repeat with a period of at most {MAX_PERIOD}"
+    if modulus > _MAX_DRIFT:
+        raise NoPredictionError(
+            f"{refusal}. It divides its step count by {modulus:,}, as with so many "
+            "local steps, or steps in a stage of a schedule. Pass fewer local steps, "
+            "and constant settings"
+        )
     raise NoPredictionError(
-        f"its steps do not repeat with a period of at most {MAX_PERIOD} after a "
-        f"warm-up of fewer than {_WARMUPS[-1]} steps, as under a schedule or with "
-        "a late switch. Pass the method of its last phase, with constant settings"
+        f"{refusal} after a warm-up of fewer than {_WARMUPS[-1]} steps, as under a "
+        "schedule, with a late switch, or with a longer period. Pass the method of its "
+        "last phase, with constant settings and a short period"
     )
+
+
+def _modulus(program: Program, now: list[_Value], later: list[_Value]) -> int:
+    """Return the least multiple of all numbers by which a step divides its counters."""
+    drifts = _drifts(program, now, later)
+    values = [_Value(x.array, d) for x, d in zip(now, drifts, strict=True)]
+    _, runs = _tick(program, values)
+    return math.lcm(*(modulus for run in runs for modulus in run.moduli))
 
 
 def _tick(program: Program, values: list[_Value]) -> tuple[list[_Value], list["_Run"]]:
@@ -118,9 +150,7 @@ def _repeats(
     program: Program, now: list[_Value], later: list[_Value], period: int
 ) -> bool:
     """Return whether the steps between two states are repeated for ever."""
-    drifts = [0.0] * len(now)
-    for i in set(program.live) - set(program.data):
-        drifts[i] = _difference(now[i].array, later[i].array)
+    drifts = _drifts(program, now, later)
     while True:
         values = [_Value(x.array, d) for x, d in zip(now, drifts, strict=True)]
         stale = []
@@ -137,6 +167,14 @@ def _repeats(
         if np.array_equal(kept, drifts, equal_nan=True):
             return True
         drifts = kept
+
+
+def _drifts(program: Program, now: list[_Value], later: list[_Value]) -> list[float]:
+    """Return what each leaf of the clock has gained between two states."""
+    drifts = [0.0] * len(now)
+    for i in set(program.live) - set(program.data):
+        drifts[i] = _difference(now[i].array, later[i].array)
+    return drifts
 
 
 def _difference(a: Any, b: Any) -> float:
@@ -217,6 +255,7 @@ class _Run:
     Attributes:
         changes: whether a later period may decide differently.
         stale_key: the refusal for a draw whose key a later period may have again.
+        moduli: the whole numbers modulo which it has read a counter.
     """
 
     def __init__(self, oracle: Oracle, side: coins.Side | None):
@@ -224,6 +263,7 @@ class _Run:
         self._side = side
         self.changes = False
         self.stale_key = ""
+        self.moduli: set[int] = set()
 
     def step(
         self, program: Program, values: list[_Value], gradients: Sequence[Blocks | None]
@@ -267,6 +307,8 @@ class _Run:
             results = [*map(_value, operations.apply(eqn, arrays))]
         if not any(x.drift for x in inputs):
             return results
+        if eqn.primitive.name == "rem" and _can_count(arrays[1]):
+            self.moduli.update(map(int, np.unique(arrays[1])))
         drift = _drift(eqn.primitive.name, inputs)
         self.changes |= drift is None
         lasts = (isinstance(x.array, jax.Array) or _can_count(x.array) for x in results)

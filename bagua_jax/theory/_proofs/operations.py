@@ -67,6 +67,8 @@ def _on_arrays(eqn: Any, xs: Sequence[Any]) -> list[Any]:
     if all(isinstance(x, np.ndarray) for x in xs):
         if name in _IN_NUMPY:
             return [_IN_NUMPY[name](*xs)]
+        if name == "rem" and xs[1].all():
+            return [np.fmod(*xs)]
         if name == "div" and is_float(result):
             return [xs[0] / xs[1]]
         if name == "convert_element_type" and result.dtype in (np.float32, np.float64):

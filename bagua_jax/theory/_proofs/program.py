@@ -5,13 +5,17 @@ so here every operation on *data*, in every branch, must be of a linear kind. Da
 what depends on parameters or gradients; the rest of the state is the *clock*.
 """
 
+import functools
+import inspect
 import itertools
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend import source_info_util
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching
 
@@ -19,6 +23,7 @@ from bagua_jax import compressors, primitives
 from bagua_jax._internal import structures
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import flow, forms, kinds, running
+from bagua_jax.compressors import numerics
 from bagua_jax.theory._by_name import AXIS, update
 from bagua_jax.theory._derived.step import NoPredictionError, equations, prune
 from bagua_jax.theory._proofs import coins
@@ -30,6 +35,8 @@ MOVES = COPIES | kinds.RESHAPES | kinds.REORDERINGS | kinds.SLICES
 # These are linear in all of their float inputs together. Data is always float.
 _SUMS = COPIES | kinds.MOVES | kinds.SIGNED_SUMS
 _SUMS |= {"cumsum", "psum", "reduce_sum", "scatter", "scatter-add", "select_n"}
+
+_is_subtype = functools.cache(jnp.issubdtype)  # it is asked for every operation
 
 ORACLE = Primitive("oracle")
 """``worker, key, *arrays -> arrays``: the leaves of a gradient, or a compressed vector.
@@ -137,6 +144,24 @@ def traced(
     return init, closed, both
 
 
+def scatters_compressed(make: Callable[[], Any], model: Any, n: int) -> bool:
+    """Return whether a worker's step gives a class of compressors to ``c_lp_s``."""
+
+    def trace(function):
+        return jax.make_jaxpr(function, axis_env=[(AXIS, n)], return_shape=True)
+
+    _, step, _ = traced(make, model, trace)
+    file = Path(inspect.getfile(inspect.unwrap(primitives.c_lp_s)))
+    asks = (eqn for eqn in equations(step.jaxpr) if eqn.primitive is ORACLE)
+    return any(file in _files(eqn.source_info) for eqn in asks)
+
+
+def _files(source: Any) -> set[Path]:
+    """Return the files of the calls that have led to an operation."""
+    frames = source.traceback.frames if source.traceback else ()
+    return {Path(frame.file_name) for frame in frames}
+
+
 class Program:
     """The traced ``init`` and step of all workers, for parameters [n, ...].
 
@@ -183,7 +208,7 @@ class Program:
 
 def is_float(x: Any) -> bool:
     """Return whether a number, an array or a type has real floats."""
-    return jnp.issubdtype(getattr(x, "dtype", type(x)), jnp.floating)
+    return _is_subtype(getattr(x, "dtype", type(x)), jnp.floating)
 
 
 def _require_linear(eqn: Any, is_data: list[bool]) -> list[bool]:
@@ -196,8 +221,10 @@ def _require_linear(eqn: Any, is_data: list[bool]) -> list[bool]:
     if forms.label(eqn) is not None:
         return is_data
     if forms.is_draw(eqn) and eqn.outvars[0].aval.size > eqn.invars[0].aval.size:
+        _require_no_compressor("it is random")
         raise coins.refusal(f"it draws an array ({where()})")
     if forms.nested(eqn) or "callback" in name or forms.has_effects(eqn):
+        _require_no_compressor("its code cannot be read")
         raise NoPredictionError(f"the code of {where()} cannot be read")
     if any(is_data):
         is_linear = (
@@ -208,9 +235,23 @@ def _require_linear(eqn: Any, is_data: list[bool]) -> list[bool]:
             or (name == "div" and not is_data[1])
         )
         if not is_linear or eqn.outvars[0].aval.dtype not in (np.float32, np.float64):
+            _require_no_compressor("it is not linear")
             raise NoPredictionError(
                 f"it is not linear. It applies {where()} to an array that depends on "
                 "the gradients or parameters. Only the compressor that delta= or "
                 "omega= stands for may be nonlinear"
             )
     return [any(is_data)] * len(eqn.outvars)
+
+
+def _require_no_compressor(fault: str) -> None:
+    """Name the compressor, if one of the library has made the current operation."""
+    files = _files(source_info_util.current())
+    helpers = Path(numerics.__file__)  # these also serve code that does not compress
+    if any(file.parent == helpers.parent for file in files - {helpers}):
+        raise NoPredictionError(
+            f"{fault}, because it uses a particular compressor c, and a proof is for "
+            "a class of them. Instead of c, pass delta=c.facts.delta(d) for d "
+            "parameters, or omega=c.facts.omega(d) if c is unbiased. Write a function "
+            "as make(learning_rate, compressor)"
+        )

@@ -15,12 +15,13 @@ from bagua_jax.theory._derived.step import (
     has_rounded_constants,
 )
 from bagua_jax.theory._proofs import blocks, clock, steps, symmetry
-from bagua_jax.theory._proofs.program import Program
+from bagua_jax.theory._proofs.program import Program, scatters_compressed
 from bagua_jax.theory._proofs.steps import Layout, Step, TooLargeError
 from bagua_jax.theory._proofs.symmetry import UnlikeWorkersError, Workers
 
 MAX_VARIABLES = 48
 MAX_WORKERS = blocks.MAX_CUTS
+SHORTER_PERIOD = "Pass fewer local steps, or a graph that repeats sooner"
 
 Limit = Callable[[int, int], None]
 """Refuses too many workers in the matrices, or too long a period for them."""
@@ -115,18 +116,44 @@ def read(
     if n > MAX_WORKERS:
         raise TooLargeError(f"it is too large. The limit is {MAX_WORKERS:,} workers")
     read_for = functools.partial(_read_all, make, learning_rate, model, limit, caller)
-    try:
-        return read_for(Workers(n, is_reduced=n > 2))
-    except UnlikeWorkersError as error:
-        asymmetry = str(error)
-    with explaining_size(asymmetry):
-        limit(n, 1)
-        reading = read_for(Workers(n, is_reduced=False))
+    with _explaining_parts(make, model, n):
+        try:
+            return read_for(Workers(n, is_reduced=n > 2))
+        except UnlikeWorkersError as error:
+            asymmetry = str(error)
+        with explaining_size(asymmetry):
+            limit(n, 1)
+            reading = read_for(Workers(n, is_reduced=False))
     return reading._replace(asymmetry=asymmetry)
+
+
+@contextlib.contextmanager
+def _explaining_parts(make: Callable[[], Any], model: Any, n: int) -> Iterator[None]:
+    """Name a compressed scatter-reduce, which other checks meet only by its effects."""
+    try:
+        yield
+    except NoPredictionError:
+        model = _in_float32(_VECTOR) if model is None else model
+        scatters = False
+        # The refusal may be that the step cannot be traced.
+        with _tracing(model), contextlib.suppress(TypeError, LookupError):
+            scatters = n > 1 and scatters_compressed(make, model, n)
+        if not scatters:
+            raise
+        raise NoPredictionError(
+            "it compresses a part of the vector for each worker, as the plan "
+            "'scatter_reduce' does, so it treats coordinates differently. Pass "
+            "plan='all_gather' to compress whole vectors"
+        ) from None
 
 
 def require_short(workers: int, period: int) -> None:
     """The limit of a proof that has a whole period in one inequality."""
+    if 1 + min(workers, 2) * (period + 1) > MAX_VARIABLES:
+        raise NoPredictionError(
+            f"it is too large. Its period has {period:,} steps, whose gradients exceed "
+            f"the limit of {MAX_VARIABLES} vectors. {SHORTER_PERIOD}"
+        )
     require_small(1 + workers * (period + 1))
 
 

@@ -12,10 +12,12 @@ from typing import Any
 import jax
 import numpy as np
 
-from bagua_jax._internal import arguments
+from bagua_jax import compressors
+from bagua_jax._internal import arguments, baselines
 from bagua_jax._internal.system import extras
 from bagua_jax._internal.warning import warn
-from bagua_jax.theory import _arguments, _by_name, _derived
+from bagua_jax.compressors.text import from_text
+from bagua_jax.theory import _arguments, _by_name, _derived, _names
 from bagua_jax.theory._by_name import AXIS
 from bagua_jax.theory._proofs import reading
 from bagua_jax.theory._proofs.program import Compressors
@@ -91,6 +93,8 @@ class Request:
 
     def check_options(self, pairs: list[tuple[float, float]]) -> None:
         """Check and complete the options, for pairs of learning rate and momentum."""
+        if isinstance(self._algorithm, str) and not _by_name.is_known(self._algorithm):
+            _refuse_baseline(self.caller, self._algorithm)
         self._options = _arguments.read_options(self._algorithm, self._options, pairs)
 
     def read(
@@ -136,15 +140,19 @@ class Request:
             name = "the compressor"
             if len(self._classes) > 1:
                 name += f" {each.argument!r}"
-            bound = f"|C(v) - v|^2 <= {each.error:g} |v|^2"
+            bound = f"E|C(v) - v|^2 <= {each.error:g} |v|^2"
             if each.omega is None:
-                lines += [f"{name} is contractive (delta = {each.delta:g}): {bound}"]
+                lines += [
+                    f"{name} is contractive (delta = {each.delta:g}): {bound}. If it "
+                    f"is random, its draws are fresh, and the {result} holds in "
+                    "expectation"
+                ]
                 continue
             lines += [
-                f"{name} is unbiased (omega = {each.omega:g}): E{bound}",
-                f"its draws are independent, and the {result} holds in expectation. So "
-                'randk needs mask="private": with its default mask, which all workers '
-                "share, a run can diverge",
+                f"{name} is unbiased (omega = {each.omega:g}): {bound}",
+                f"its draws are independent, and the {result} holds in expectation. "
+                'randk has such draws with mask="private". Some methods, such as '
+                "diana, share its default mask among all workers, and can then diverge",
             ]
         return lines
 
@@ -176,6 +184,23 @@ def as_list(assumptions: Iterable[str]) -> str:
     return "\n".join(
         textwrap.fill(f"- {line}", 88, subsequent_indent="  ") for line in assumptions
     )
+
+
+def _refuse_baseline(caller: str, name: str) -> None:
+    """Answer a paper's name with the call that proves its method, if there is one."""
+    if not (baseline := baselines.find(name)):
+        return
+    if reason := _names.NOT_LINEAR.get(baseline.algorithm):
+        raise _derived.NoPredictionError(reason)
+    words = [repr(baseline.algorithm)]
+    for key, value in baseline.options.items():
+        if key == "compressor":
+            facts = from_text(str(value), compressors.REGISTRY, caller).facts
+            words.append("omega=..." if facts.unbiased else "delta=...")
+        elif key != "learning_rate":
+            words.append(f"{key}={value!r}")
+    call = f"{caller}({', '.join(words)}, ...)"
+    raise ValueError(f"{caller}: {baseline.advice(call)}")
 
 
 def _is_for_make(

@@ -161,6 +161,9 @@ def of_costs(
     if "predicted" in axes and simulated.has_clock(table.runs):
         of_clock = [*map(simulated.cells, table.groups.values())]
         columns |= {x: [row[x] for row in of_clock] for x in simulated.OF_WAITING}
+        if any(run.summary.get("async") for run in table.runs):  # with real seconds
+            optional = [x for x in optional if x != headers["seconds"]]
+            optional += simulated.OF_WAITING
     notes = [*_target_notes(table, axes), *ranking_notes(table, by)]
     if gains:
         baseline = baselines.of_rows(table)

@@ -13,6 +13,10 @@ spec:
   completions: 2
   parallelism: 2
   backoffLimit: 100  # one preemption ends every pod, with status 143
+  # Do not retry a typo or a diverged run. With a policy, a new pod also waits until
+  # the old one has saved and ended.
+  podFailurePolicy:
+    rules: [{action: FailJob, onExitCodes: {operator: In, values: [1, 2]}}]
   template:
     spec:
       subdomain: pods

@@ -50,16 +50,24 @@ def train(config):
             saving.save(folder, state, loop)
             saved = ray.train.Checkpoint.from_directory(folder)
             own = saved if processes.is_first() else None
-            ray.train.report({"step": count + 1}, checkpoint=own)
+            ray.train.report(
+                {"step": count + 1},
+                checkpoint=own,
+                delete_local_checkpoint_after_upload=True,
+            )
 
 
 if __name__ == "__main__":
     from ray.train.v2.jax import JaxTrainer
 
     retries = ray.train.FailureConfig(max_failures=3)
+    # One worker for each host, with all of its GPUs. Two would take the same GPUs.
+    hosts = ray.train.ScalingConfig(
+        num_workers=2, use_gpu=True, resources_per_worker={"GPU": 8}
+    )
     JaxTrainer(
         train,
         train_loop_config={"steps": 30, "folder": "/shared/checkpoints"},
-        scaling_config=ray.train.ScalingConfig(num_workers=2, use_gpu=True),
+        scaling_config=hosts,
         run_config=ray.train.RunConfig(storage_path="/shared", failure_config=retries),
     ).fit()

@@ -174,7 +174,7 @@ ray.train = sys.modules["ray.train"] = type(sys)("ray.train")
 ray.train.Checkpoint = Object(from_directory=from_directory)
 ray.train.get_checkpoint = lambda: latest
 ray.train.get_context = lambda: Object(get_world_size=lambda: size)
-ray.train.report = lambda metrics, checkpoint: steps.append(metrics["step"])
+ray.train.report = lambda metrics, checkpoint, **_: steps.append(metrics["step"])
 train = cloudpickle.loads(cloudpickle.dumps(runpy.run_path(recipe)["train"]))
 
 def fit(folder):

@@ -15,7 +15,7 @@ import optax
 
 from bagua_jax._internal import plain_means
 from bagua_jax._internal.in_optax import injection, place, templates
-from bagua_jax._internal.workarounds import unit_axes
+from bagua_jax._internal.workarounds import flax_keys, unit_axes
 
 
 def fitted(
@@ -47,6 +47,7 @@ def fitted(
 
 
 def _fitted_init(init: Any, algorithm: place.Algorithm, /, *args, **kwargs) -> Any:
+    flax_keys.register()
     state = init(*args, **kwargs)
     if args and templates.is_placeholder(args[0]):
         return templates.for_map_params(state, args[0], algorithm.name)
@@ -54,6 +55,7 @@ def _fitted_init(init: Any, algorithm: place.Algorithm, /, *args, **kwargs) -> A
 
 
 def _fitted_update(update: Any, algorithm: place.Algorithm, /, *args, **kwargs) -> Any:
+    flax_keys.register()
     given = [*args, *(kwargs[k] for k in ("updates", "state") if k in kwargs)]
     if len(given) >= 2:
         updates, state = given[:2]

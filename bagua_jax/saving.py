@@ -16,7 +16,7 @@ from jax import lax
 from jax.sharding import NamedSharding
 
 from bagua_jax import processes
-from bagua_jax._internal import remainders
+from bagua_jax._internal import placeholders, remainders
 from bagua_jax._internal.old_versions import added_fields, formats, layouts
 from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._internal.system import durable, local_folders, nfs
@@ -45,7 +45,13 @@ def _is_key(x: Any) -> bool:
     return jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
+def _is_number(x: Any) -> bool:
+    return isinstance(x, int | float | complex) and not hasattr(x, "dtype")
+
+
 def _to_storable(x: Any) -> Any:
+    if _is_number(x):
+        return np.asarray(x)  # JAX would round it to 32 bits
     if _is_key(x):
         return jax.random.key_data(x)
     if x.dtype == jnp.float8_e5m2:  # NumPy cannot load this dtype after saving it
@@ -80,26 +86,27 @@ def _cast_like(x: Any, like: jax.Array | None) -> Any:
 def to_arrays(state: Any) -> dict[str, jax.Array]:
     """Return the leaves of a tree by path, in a form that NumPy and flax can save.
 
-    For ``np.savez(file, **to_arrays(state))`` or
-    ``flax.serialization.to_bytes(to_arrays(state))``. Unlike orbax and ``pickle``,
-    these two do not support typed keys, so keys are returned as integers. float8_e5m2
-    becomes uint8.
+    For ``np.savez(file, **to_arrays(state))``. NumPy does not support typed keys, so
+    keys are returned as integers. float8_e5m2 becomes uint8.
 
     Args:
-        state: tree of arrays.
+        state: tree of arrays and Python numbers, such as a new ``TrainState``.
 
     Returns:
-        Arrays by path, on the same devices, without empty ones.
+        Arrays by path, on the same devices, without empty ones and placeholders.
+        Python numbers become NumPy arrays of 64 bits.
 
     Example:
         >>> to_arrays({"key": jax.random.key(7), "x": jnp.ones(2)})["['key']"].tolist()
         [0, 7]
     """
-    leaves = {
-        jax.tree_util.keystr(path): _to_storable(x)
-        for path, x in jax.tree_util.tree_leaves_with_path(state)
-    }
-    return {path: x for path, x in leaves.items() if np.size(x)}
+    leaves = zip(_by_path(state).items(), placeholders.marks(state), strict=True)
+    return {path: _to_storable(x) for (path, x), is_empty in leaves if not is_empty}
+
+
+def _by_path(tree: Any) -> dict[str, Any]:
+    leaves = jax.tree.leaves_with_path(tree)
+    return {jax.tree_util.keystr(path): x for path, x in leaves}
 
 
 def use_remainders(use: bool) -> None:
@@ -290,7 +297,8 @@ def from_arrays(arrays: Mapping[str, Any], like: Any) -> Any:
             ``bagua-jax export``, the parameters are read.
         like: tree of arrays, or of ``jax.ShapeDtypeStruct``, with the structure, shapes
             and dtypes to restore, such as a new ``tx.init(params)`` or
-            ``loop.init(key)``.
+            ``loop.init(key)``. For a Python number, any stored scalar is returned as a
+            Python number.
 
     Returns:
         A tree like ``like``, with keys of the same implementation.
@@ -305,7 +313,7 @@ def from_arrays(arrays: Mapping[str, Any], like: Any) -> Any:
         >>> bool(back["key"] == state["key"]), back["x"].tolist()
         (True, [1.0, 1.0])
     """
-    wanted = {jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(like)}
+    wanted = _by_path(like)
     arrays = {
         path: x
         for path, x in arrays.items()
@@ -315,10 +323,21 @@ def from_arrays(arrays: Mapping[str, Any], like: Any) -> Any:
 
 
 def _restore_tree(caller: str, arrays: Mapping[str, Any], like: Any) -> Any:
-    likes = jax.eval_shape(to_arrays, like)
+    # A Python integer may be too large to trace.
+    traceable = jax.tree.map(lambda x: 0 if _is_number(x) else x, like)
+    likes = jax.eval_shape(to_arrays, traceable)
     arrays = {path: x for path, x in arrays.items() if np.size(x)}
     if set(arrays) != set(likes):
         arrays = _to_current_layout(arrays, like)
+    for path, x in _by_path(like).items():
+        if path not in arrays or np.shape(arrays[path]) != np.shape(x):
+            continue
+        if path not in likes:  # other libraries store placeholders too
+            del arrays[path]
+        elif _is_number(x):
+            likes[path] = np.asarray(arrays[path])
+        elif not (np.shape(x) or _is_key(x)):
+            arrays[path] = _narrowed(arrays[path], likes[path])
     arrays = _for_each_worker(arrays, likes, like)
     likes = _with_stored_rows(likes, arrays, like)
     _require_same_types(caller, arrays, likes)
@@ -326,8 +345,10 @@ def _restore_tree(caller: str, arrays: Mapping[str, Any], like: Any) -> Any:
 
     def leaf(path, x):
         stored = arrays.get(jax.tree_util.keystr(path))
-        if stored is None:  # empty arrays are not stored
+        if stored is None:  # empty arrays and placeholders are not stored
             return jnp.zeros(x.shape, x.dtype)
+        if _is_number(x):
+            return stored.item()
         if _is_key(x):
             generator = jax.random.key_impl(jnp.empty((0,), x.dtype))
             return jax.random.wrap_key_data(jnp.asarray(stored), impl=generator)
@@ -336,6 +357,14 @@ def _restore_tree(caller: str, arrays: Mapping[str, Any], like: Any) -> Any:
         return jnp.asarray(stored)
 
     return jax.tree_util.tree_map_with_path(leaf, like)
+
+
+def _narrowed(x: Any, like: Any) -> Any:
+    """Give a stored Python number the 32 bits that a step has given it since."""
+    dtype = np.dtype(type(x)) if _is_number(x) else x.dtype
+    if dtype == like.dtype or jax.dtypes.canonicalize_dtype(dtype) != like.dtype:
+        return x
+    return np.asarray(np.asarray(x).item(), like.dtype)
 
 
 def difference(

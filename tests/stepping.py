@@ -103,7 +103,7 @@ class Problem:
         bases = tx.init(structure.unflatten(leaves)).basis
         bases, found = structure.flatten_up_to(bases), []
         for at, shape, basis in zip(self.leaves, self.shapes, bases, strict=True):
-            if basis is not None and basis.size:
+            if basis is not None and basis.size > 1:
                 layers = np.asarray(basis).reshape(-1, *basis.shape[-2:])
                 for layer, q in zip(np.split(at, len(layers)), layers, strict=True):
                     found.append((layer, (len(layer) // shape[-1], shape[-1]), q))

@@ -29,14 +29,15 @@ __all__ = ["PowerSGDState", "powersgd"]
 
 _MIN_UNBATCHED_SIZE = 2**18  # elements; smaller matrices are multiplied in batches
 _MIN_SIZE_TO_WARN = 64  # in elements; no warning if a smaller model stays uncompressed
+_NO_BASIS = (1, 1)  # the shape of a placeholder; a single column is never compressed
 
 
 class PowerSGDState(NamedTuple):
     """State of :func:`powersgd`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    # The right factor Q: [columns, rank] float32 for a compressed matrix, and [0, rank]
-    # otherwise; equal on all workers.
+    # The right factor Q: [columns, rank] float32 for a compressed matrix, and an unused
+    # zero [1, 1] otherwise; equal on all workers. Stored states may have [0, rank].
     basis: optax.Updates
     # Like params, float32, worker-local; zero for leaves that are sent exactly.
     error: optax.Updates
@@ -44,7 +45,16 @@ class PowerSGDState(NamedTuple):
     def resized(self, like, params, workers):
         """Keep the mean error, unless a worker is lost."""
         count, basis = resizing.mean((self.count, self.basis), workers)
+        basis = jax.tree.map(
+            lambda q, new: q if q.size else jnp.zeros(new.shape, new.dtype),
+            basis,
+            like.basis,
+        )
         return PowerSGDState(count, basis, mean_or_zeros(self.error, workers))
+
+    def _placeholders(self) -> "PowerSGDState":
+        unused = jax.tree.map(lambda q: q.shape[-2:] == _NO_BASIS, self.basis)
+        return jax.tree.map(lambda _: False, self)._replace(basis=unused)
 
 
 @algorithm("gradient", by_leaf=True, sampling=Sampling())
@@ -139,6 +149,27 @@ def powersgd(
         ...     return optax.GradientTransformation(lambda p: tx.init(flip(p)), update)
         >>> transposed(tx).init(jnp.zeros((64, 32, 3, 3))).basis.shape
         (64, 1)
+
+        flax stores the kernels of queries, keys and values as [inputs, heads, width].
+        Their factors are smaller for the matrix [inputs, heads * width]:
+
+        >>> def heads_merged(tx):
+        ...     def matrix(path, x):
+        ...         names = jax.tree_util.keystr(path, simple=True, separator=" ")
+        ...         has_heads = {"query", "key", "value"} & {*names.split()}
+        ...         return x.reshape(len(x), -1) if has_heads and x.ndim == 3 else x
+        ...     merge = lambda tree: jax.tree.map_with_path(matrix, tree)
+        ...     def update(grads, state, params=None):
+        ...         means, state = tx.update(merge(grads), state)
+        ...         split = lambda mean, grad: mean.reshape(grad.shape)
+        ...         return jax.tree.map(split, means, grads), state
+        ...     return optax.GradientTransformation(lambda p: tx.init(merge(p)), update)
+        >>> merged = heads_merged(tx)
+        >>> step = lambda g: merged.update(g, merged.init(g))
+        >>> grads = {"query": jnp.ones((2, 32, 4, 8))}
+        >>> mean, state = jax.vmap(step, axis_name="workers")(grads)
+        >>> mean["query"].shape[1:], state.error["query"].shape[1:]
+        ((32, 4, 8), (32, 32))
     """
     caller = "powersgd"
     checks.require_at_least(caller, "rank", rank, 1, "1, 2 and 4 are common.")
@@ -182,7 +213,8 @@ def powersgd(
                     f"as one matrix of {rows} x {columns}, with rank {rank} for all of "
                     "it. If its first axis indexes scanned layers, give each layer its "
                     "own factors: bagua_jax.stacked(powersgd(...), 'layers'), with the "
-                    "key of the layers."
+                    "key of the layers. If it is an attention kernel [inputs, heads, "
+                    "width], merge its heads to send less: see help(powersgd)."
                 )
 
     def init(params):
@@ -190,9 +222,11 @@ def powersgd(
         warn_about_shapes(params)
 
         def init_basis(index, leaf):
-            columns = _matrix_shape(leaf)[1] if is_compressed(leaf) else 0
+            dtype = precision.wide_dtype(leaf)
+            if not is_compressed(leaf):
+                return primitives.vary_like(jnp.zeros(_NO_BASIS, dtype), leaf)
             key = jax.random.fold_in(jax.random.key(seed), index)
-            basis = jax.random.normal(key, (columns, rank), precision.wide_dtype(leaf))
+            basis = jax.random.normal(key, (_matrix_shape(leaf)[1], rank), dtype)
             return primitives.vary_like(basis, leaf)
 
         bases = [init_basis(index, leaf) for index, leaf in enumerate(leaves)]

@@ -52,7 +52,9 @@ def test_upgrade_keeps_the_values_of_states_whose_layout_is_unchanged(version):
         for stored in run.state, pickle.loads(run.pickle):
             found = states.by_path(saving.upgrade(stored, like))
             for path, x in run.state.items():
-                np.testing.assert_array_equal(found.pop(path), x)
+                is_placeholder = name == "powersgd" and not x.size
+                expected = np.zeros((1, 1)) if is_placeholder else x
+                np.testing.assert_array_equal(found.pop(path), expected)
             assert not found or name in states.WITH_RESIDUAL
             assert all(".residual" in k and not x.any() for k, x in found.items())
 
@@ -172,7 +174,8 @@ def test_orbax_restores_the_last_release_straight_into_init(name, tmp_path):
             # Unpickling runs today's classes, which must not have added a field.
             assert states.by_path(stored[start.__name__]).keys() == run.state.keys()
     # Orbax saves no array without elements.
-    stored, like = jax.tree.map(lambda x: x if x.size else None, (stored, like))
+    like = jax.tree.map(lambda x, old: x if old.size else None, like, stored)
+    stored = jax.tree.map(lambda x: x if x.size else None, stored)
     with ocp.StandardCheckpointer() as checkpointer:
         checkpointer.save(tmp_path / "state", jax.device_put(stored))
         checkpointer.wait_until_finished()

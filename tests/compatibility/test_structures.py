@@ -8,6 +8,7 @@ one more field since 0.8, which is left out for earlier releases.
 import ast
 import functools
 import json
+import re
 from pathlib import Path
 
 import optax
@@ -87,6 +88,11 @@ def comparisons(measure, field: str, name: str):
             yield version, dtype, found, record[dtype][field]
 
 
+def with_one_element(line: str) -> str:
+    """The placeholders of powersgd were empty until 0.12, which Orbax refuses."""
+    return re.sub(r"(\.basis\S* float32)\[0, \d+\]", r"\1[1, 1]", line)
+
+
 NAMES = sorted({name for record in RECORDS.values() for name in record})
 
 
@@ -98,7 +104,7 @@ def test_every_released_algorithm_is_still_there():
 def test_the_state_has_the_structure_of_every_release(name):
     for version, dtype, found, then in comparisons(structures.structure, "state", name):
         if name not in OTHER_STATES.get(version, ()):
-            assert found == then, (version, dtype)
+            assert found == [*map(with_one_element, then)], (version, dtype)
 
 
 @pytest.mark.release_except("decentralized")

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar
 
 import jax
+import numpy as np
 
 from bagua_jax._internal import warning
 
@@ -213,7 +214,7 @@ def _find_states(tree: Any, place: str = "") -> Iterator[tuple[str, Any]]:
 
 def _convert_state(old: dict[str, Any], like: Any, leaf: Callable) -> dict[str, Any]:
     """Convert the arrays of one state, if an earlier version stored them."""
-    wanted = {name for name, x in by_name(like).items() if x.size}
+    wanted = {name for name, x in by_name(like).items() if np.size(x)}
     have = {name.partition("/")[0] for name in old}
     layouts = [x for x in like.older_layouts if have <= set(x.fields)]
     layout = min(layouts, key=lambda x: len(x.fields), default=None)

@@ -14,7 +14,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives, processes, resizing
-from bagua_jax._internal import debugging, jaxprs
+from bagua_jax._internal import debugging, jaxprs, placeholders
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.precision import wide_dtype
@@ -191,9 +191,10 @@ class _Plan(NamedTuple):
 
     @property
     def names(self) -> dict[int, str]:
-        """The name of each leaf by its index. Checkpoints refuse empty arrays."""
-        pairs = zip(trees.names(self.types), jax.tree.leaves(self.types), strict=True)
-        return {i: name or "state" for i, (name, x) in enumerate(pairs) if x.size}
+        """The name of each leaf by its index, unless the leaf holds nothing."""
+        is_empty = placeholders.marks(self.types)
+        names = enumerate(trees.names(self.types))
+        return {i: name or "state" for i, name in names if not is_empty[i]}
 
     def to_dict(self, stacked: Any) -> dict[str, Any]:
         """Flatten a state whose leaves all have a row per worker."""

@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from bagua_jax.training._global_batch.spread import each_worker, spread
     from bagua_jax.training._global_batch.worker_gradients import Models, WorkerGradient
     from bagua_jax.training._local.entry import local_training
+    from bagua_jax.training._unreplicate import unreplicate as unreplicate
     from bagua_jax.training.flattening import flattened
     from bagua_jax.training.gradients import grad, nnx_value_and_grad, value_and_grad
     from bagua_jax.training.guards import skip_not_finite
@@ -146,6 +147,7 @@ _MODULE_OF = {
     "sharded": "training.sharding",
     "skip_not_finite": "training.guards",
     "stacked": "stacking",
+    "unreplicate": "training._unreplicate",
     "value_and_grad": "training.gradients",
     "varying": "training.wrappers",
     "worker_key": "_internal.replication",
@@ -173,7 +175,7 @@ sys.meta_path.insert(0, _OldNameFinder)
 
 def __getattr__(name: str) -> "Any":
     """Import names lazily, so that ``--help`` does not have to import jax."""
-    if name not in __all__:
+    if name not in __all__ and name not in _MODULE_OF:
         return importlib.import_module(_FINDER_MODULES[1]).submodule(__name__, name)
     module = importlib.import_module(f"{__name__}.{_MODULE_OF.get(name, name)}")
     return getattr(module, name) if name in _MODULE_OF else module
@@ -182,5 +184,5 @@ def __getattr__(name: str) -> "Any":
 def __dir__() -> list[str]:
     """List the public names, for tab completion and ``help``."""
     # These stay out of `__all__`, so that `import *` binds the names it always has.
-    modules = "aggregators", "entries", "experiments", "saving"
-    return sorted(["__version__", *__all__, *modules])
+    others = "aggregators", "entries", "experiments", "saving", "unreplicate"
+    return sorted(["__version__", *__all__, *others])

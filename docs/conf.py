@@ -133,7 +133,7 @@ def main_page() -> dict[str, list[tuple[str, str]]]:
     sections = {
         "Compressed gradients": "value_and_grad grad exchanged exchange_state",
         "Local steps": "local_training training._local.step.LocalStep",
-        "Workers and checks": "data_parallel Workers compare audit",
+        "Workers and checks": "data_parallel Workers unreplicate compare audit",
         "Transforms and wrappers": "",
         "Optimizers that communicate": "spread each_worker Models WorkerGradient",
     }

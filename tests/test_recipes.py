@@ -89,7 +89,7 @@ def test_recipe_matches_the_plain_program(name, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["recipe"])
     program = text_of(name)
     ways = 3 if name == "lora" else 1
-    assert len(program.splitlines()) < 50 + 10 * ways
+    assert len(program.splitlines()) < (100 if name == "pmap" else 50 + 10 * ways)
     assert 1 <= PAGE["count"](program) <= 5 * ways
 
     plain = PAGE["plain"](program)

@@ -159,7 +159,9 @@ def _make(
         raise ValueError(
             f"{caller}: exchange= needs the workers, such as Workers.on(mesh, 'data'); "
             f"got {workers!r}. In a program of one worker (shard_map, pmap, vmap), "
-            "chain the algorithm before your optimizer instead."
+            "call the algorithm where the pmean of the gradients was: grads, state = "
+            "exchange.update(grads, state). If nothing reads the mean gradient, you "
+            "can also chain the algorithm before your optimizer."
         )
     grid, price = Grid.of(workers), choosing.Price.of(exchange)
     if price.codec:

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from bagua_jax import processes
 from bagua_jax._internal import warning
 from bagua_jax.training import loops
 from bagua_jax.training._exchange.grid import Grid
@@ -257,7 +258,19 @@ class Models:
         return models
 
     def mean(self) -> Any:
-        """Average the models, to evaluate or export the result."""
+        """Average the models, to evaluate or export the result.
+
+        Warns:
+            UserWarning: if the rows are only those of one process, as ``jax.pmap``
+                returns them. :func:`bagua_jax.unreplicate` averages all processes.
+        """
+        if any(map(_is_of_one_process, jax.tree.leaves(self.each))):
+            warning.warn(
+                "Models.mean: these arrays hold only this process's models, so the "
+                f"mean leaves out the other {processes.count() - 1} of "
+                f"{processes.count()} processes. For a state of jax.pmap, call "
+                "bagua_jax.unreplicate(params) in every process."
+            )
         return reduce_models(self, loops.average)
 
     def __contains__(self, key: Any) -> bool:
@@ -273,6 +286,15 @@ class Models:
     def tree_unflatten(cls, _: None, children: tuple[Any, ...]) -> "Models":
         """Undo ``tree_flatten_with_keys``."""
         return cls.of(*children)
+
+
+def _is_of_one_process(x: Any) -> bool:
+    """Return whether an array has rows for the devices of one of several processes."""
+    if processes.count() == 1 or np.shape(x)[:1] != (jax.local_device_count(),):
+        return False
+    if isinstance(x, jax.core.Tracer):
+        return jax.typeof(x).sharding.mesh.size <= jax.local_device_count()
+    return getattr(x, "is_fully_addressable", True)
 
 
 def _warn_if_for_a_norm(models: Models, frame: FrameType | None) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import threadpoolctl
 
 from bagua_jax import experiments
 from bagua_jax.experiments import tasks
@@ -167,3 +168,54 @@ def test_the_frame_has_the_plan_of_the_config(start):
     method = "compressed_mean(compressor=qsgd(7))"
     runs = experiments.run(SMALL, task=start().plain, algorithms=[method])
     assert experiments.frame(runs)["algorithm.plan"].isna().all()
+
+
+@pytest.mark.parametrize("where", ["data", "constant"])
+def test_float64_excuses_its_last_bits_and_no_small_edit(start, monkeypatch, where):
+    def train(processor, factor):
+        monkeypatch.setattr(machine, "processor", lambda: processor)
+        study = start()
+        rows = np.linspace(0.1, 1, 16) * factor
+        in_data = study.make(rows=lambda seed: rows)
+        in_program = study.make(init=lambda key: rows[:1] + float(rows[1]))
+        study.wide = lambda: in_data if where == "data" else in_program
+        results("study:wide", compute="float64")
+
+    train("a", 1)
+    with pytest.warns(UserWarning, match="rounds its data differently"):
+        train("a", 1 + 1e-15)
+    assert not has_started_again()
+    train("b", 1 + 3e-7)
+    assert has_started_again()
+
+
+LEAST_SQUARES = """
+rng = np.random.default_rng(0)
+A, b = rng.normal(size=(2000, 100)), rng.normal(size=2000)
+best = np.linalg.solve(A.T @ A, A.T @ b)
+
+def squares():
+    task = make(rows=lambda seed: best[:16])
+    return task._replace(evaluate=lambda w, x: {"w": jnp.sum(w[0] - best)})
+"""
+
+
+def test_other_threads_of_blas_keep_a_run(start):
+    Path("study.py").write_text(STUDY + LEAST_SQUARES)
+    with threadpoolctl.threadpool_limits(1):
+        alone = start().best
+    first = results("study:squares", compute="float64")
+    with threadpoolctl.threadpool_limits(2):
+        if np.array_equal(start().best, alone):
+            pytest.skip("this BLAS rounds alike with one thread and with two")
+    with pytest.warns(UserWarning, match="rounds its data differently"):
+        assert results("study:squares", compute="float64") == first
+    assert not has_started_again()
+
+
+def test_a_restart_without_an_edited_file_advises_a_seed(start, capsys):
+    for shift in 0, 1:
+        start().X += shift
+        results("study:plain")
+    assert has_started_again()
+    assert "give every random draw a seed" in capsys.readouterr().out

@@ -9,7 +9,7 @@ import dataclasses
 import enum
 import hashlib
 import sys
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from typing import Any
 
 import jax
@@ -20,6 +20,7 @@ from jax.extend.core import Literal, Primitive
 from bagua_jax._internal.jaxprs import forms
 
 _BLOCK = 2**20  # elements that are copied at once
+_DROPPED_BITS = 29  # of float64, which leaves the 24 significant bits of float32
 
 
 @dataclasses.dataclass(frozen=True)
@@ -28,11 +29,13 @@ class Digest:
 
     Attributes:
         exact: of its operations, types and constants.
+        coarse: the same, with constants as :func:`of_rounded` reads them.
         opaque: the operations whose code it does not show, such as ``pure_callback``.
         files: the source files that were running when its operations were traced.
     """
 
     exact: str
+    coarse: str
     opaque: frozenset[str]
     files: frozenset[str]
 
@@ -44,9 +47,11 @@ def of(closed: Any) -> Digest:
     >>> exact(jnp.sin) == exact(jax.jit(lambda y: jnp.sin(y))) != exact(jnp.cos)
     True
     """
-    reader = _Reader()
-    exact = reader.program(forms.Body.of(closed))
-    return Digest(exact, frozenset(reader.opaque), frozenset(reader.files))
+    body = forms.Body.of(closed)
+    reader = _Reader(of_array)
+    exact = reader.program(body)
+    coarse = _Reader(of_rounded).program(body) if reader.has_float64 else exact
+    return Digest(exact, coarse, frozenset(reader.opaque), frozenset(reader.files))
 
 
 def of_values(*values: object) -> str:
@@ -67,6 +72,29 @@ def of_array(x: Any) -> str:
     return digest.hexdigest()[:16]
 
 
+def is_float64(x: Any) -> bool:
+    """Return whether an array holds real or complex numbers of double precision."""
+    return isinstance(x, float) or getattr(x, "dtype", None) in ("f8", "c16")
+
+
+def of_rounded(x: Any) -> str:
+    """Digest float64 without its last bits, which depend on BLAS's threads and kernels.
+
+    >>> of_rounded(0.1 + 0.2) == of_rounded(0.3) != of_rounded(0.3000001)
+    True
+    >>> of_rounded(1e-60) != of_rounded(2e-60)  # float32 would make both zero
+    True
+    """
+    if not is_float64(x):
+        return of_array(x)
+    x = np.asarray(x)
+    digest = hashlib.sha256(f"{x.dtype}{x.shape}".encode())
+    for block in _blocks(x):
+        bits = np.ravel(block).view(np.uint64) + 2 ** (_DROPPED_BITS - 1)
+        digest.update((bits >> _DROPPED_BITS).data)
+    return digest.hexdigest()[:16]
+
+
 def _blocks(x: np.ndarray) -> Iterator[np.ndarray]:
     """Cut an array of any layout into small views, in the order of its elements."""
     if x.size <= _BLOCK:
@@ -79,7 +107,9 @@ def _blocks(x: np.ndarray) -> Iterator[np.ndarray]:
 class _Reader:
     """Reads one program, with those inside of it."""
 
-    def __init__(self):
+    def __init__(self, of_constant: Callable[[Any], str]):
+        self._of_constant = of_constant
+        self.has_float64 = False  # among its constants
         self.opaque: set[str] = set()
         self.files: set[str] = set()
         self._known = _known_primitives()
@@ -108,10 +138,11 @@ class _Reader:
         return [*map(read, body.jaxpr.outvars)]
 
     def _constant(self, value: Any, var: Any) -> str:
+        self.has_float64 |= is_float64(var.aval)
         if isinstance(value, int | float | complex):
-            return of_array(np.asarray(value).astype(var.aval.dtype))
+            return self._of_constant(np.asarray(value).astype(var.aval.dtype))
         if id(value) not in self._constants:
-            self._constants[id(value)] = value, of_array(value)
+            self._constants[id(value)] = value, self._of_constant(value)
         return self._constants[id(value)][1]
 
     def _equation(self, eqn: Any, inputs: list[str], effects: list[str]) -> list[str]:

@@ -23,6 +23,7 @@ _MAX_ELEMENTS = 2**22  # of all arrays together
 _MAX_EXACT_BYTES = 2**30
 _BLOCKS = 256
 _ROUNDING = 1e-6  # relative to the norm
+_FLOAT64_ROUNDING = 1e-12
 
 
 def of(data: Data) -> Fingerprint:
@@ -53,33 +54,40 @@ class Exact(NamedTuple):
         digest: the digest.
         is_lazy: whether some rows are loaded on demand. They are left out.
         is_large: whether an array is above 1 GiB. It is sampled, as such a file is.
+        coarse: a digest without the last bits of float64.
     """
 
     digest: str
     is_lazy: bool
     is_large: bool
+    coarse: str
 
 
 def exact(data: Data) -> Exact:
     """Digest the data without any tolerance."""
     parts: list[object] = []
+    rounded: dict[int, str] = {}  # replaces some of the parts
     is_lazy = False
     is_large = False
     for leaf in jax.tree.leaves((*data, owners_of(data))):
         parts.append(getattr(leaf, "shape", ()))
         if isinstance(leaf, np.ndarray) and leaf.nbytes > _MAX_EXACT_BYTES:
             is_large = True
-            parts.append(digests.of_array(_sample(leaf, _MAX_EXACT_BYTES // 64 + 1)))
-        elif isinstance(leaf, np.ndarray | jax.Array) or np.isscalar(leaf):
+            leaf = _sample(leaf, _MAX_EXACT_BYTES // 64 + 1)
+        if isinstance(leaf, np.ndarray | jax.Array) or np.isscalar(leaf):
+            if digests.is_float64(leaf):
+                rounded[len(parts)] = digests.of_rounded(leaf)
             parts.append(digests.of_array(leaf))
         else:
             is_lazy = True
-    return Exact(digests.of_values(parts), is_lazy, is_large)
+    coarse = digests.of_values([rounded.get(k, part) for k, part in enumerate(parts)])
+    return Exact(digests.of_values(parts), is_lazy, is_large, coarse)
 
 
-def are_equal(a: Fingerprint, b: Fingerprint) -> bool:
+def are_equal(a: Fingerprint, b: Fingerprint, *, in_float64: bool = False) -> bool:
     """Return whether two fingerprints are of the same data, up to rounding."""
-    return a[0] == b[0] and math.dist(a[1:], b[1:]) <= _ROUNDING * a[2]
+    tolerance = _FLOAT64_ROUNDING if in_float64 else _ROUNDING
+    return a[0] == b[0] and math.dist(a[1:], b[1:]) <= tolerance * a[2]
 
 
 def _sample(leaf: Any, most: int) -> np.ndarray:

@@ -28,6 +28,8 @@ class Trace:
         arguments: of the command line of the script that has its code.
         variables: of the environment variables that such a script names, if some part
             is opaque.
+        coarse: of task, method and data, without the last bits of float64. Traces of
+            versions before 0.13 lack it.
     """
 
     task: str
@@ -44,6 +46,7 @@ class Trace:
     turn: int = 0
     arguments: str = ""
     variables: str = ""
+    coarse: str = ""
 
     def differences(self, other: "Trace") -> tuple[Part, ...]:
         """Name the parts that differ, but not those that only follow from another."""

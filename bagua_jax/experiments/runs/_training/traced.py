@@ -71,11 +71,13 @@ def of(run: Run, task: Task, data: Data, arrays: Exact | None = None) -> Trace:
     arrays = arrays or _fingerprint.exact(data)
     feed = source.feed
     order = np.concatenate(feed.members), feed.sizes, feed.indices(0, [0])
+    partition = [*map(digests.of_array, order)]
     kind = jax.local_devices()[0].device_kind
     has_loader = arrays.is_lazy and names.is_own(run.task)
     return dataclasses.replace(
         program,
-        data=digests.of_values(arrays.digest, *map(digests.of_array, order)),
+        data=digests.of_values(arrays.digest, *partition),
+        coarse=digests.of_values(program.coarse, arrays.coarse, *partition),
         opaque=[*program.opaque, LOADER] if has_loader else program.opaque,
         devices=f"{kind} without jit" if jax.config.values["jax_disable_jit"] else kind,
         is_sampled=arrays.is_lazy or arrays.is_large,
@@ -158,6 +160,7 @@ def _program(
             inputs=shapes,
             state=_layout(state),
             outline=evaluation,
+            coarse=digests.of_values(model.coarse, method.coarse),
             opaque=sorted(model.opaque | method.opaque),
             versions=_versions(model.files | method.files),
             devices="",
@@ -238,8 +241,10 @@ def _digest(
     trace = jax.make_jaxpr(function, axis_env=axes, return_shape=True)
     closed, shapes = trace(*arguments)
     digest = digests.of(closed)
-    exact = digests.of_values(digest.exact, _layout(shapes), declared)
-    return dataclasses.replace(digest, exact=exact), shapes
+    layout = _layout(shapes)
+    exact = digests.of_values(digest.exact, layout, declared)
+    coarse = digests.of_values(digest.coarse, layout, declared)
+    return dataclasses.replace(digest, exact=exact, coarse=coarse), shapes
 
 
 def _versions(files: Collection[str]) -> dict[str, str]:

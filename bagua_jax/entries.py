@@ -253,6 +253,7 @@ def algorithm(
     overlaps: bool = False,
     wait: Mapping[str, int] | None = None,
     _corrects: Callable[..., optax.Updates] | None = None,
+    _needs_every_state: bool = False,
 ) -> Callable[[Factory], Factory]:
     """Add the decorated function to :data:`REGISTRY`.
 
@@ -286,6 +287,8 @@ def algorithm(
             ``{"first": 10}``; see docs/asynchrony.md.
         _corrects: private, for ``fedprox``. It takes all arguments, a gradient, the
             state and the parameters, and returns the gradient for the optimizer.
+        _needs_every_state: private. Whether a restart from one worker's state harms
+            the algorithm, which then warns under ``jax.pmap``.
 
     Returns:
         A decorator, which must be above all other decorators. The transforms of the
@@ -317,7 +320,8 @@ def algorithm(
         return found if found and found.steps else None
 
     def register(factory: Factory) -> Factory:
-        factory = cast(Factory, in_optax.fitted(factory, placement, takes_updates))
+        fitted = in_optax.fitted(factory, placement, takes_updates, _needs_every_state)
+        factory = cast(Factory, fitted)
         entry = Entry(factory, placement, family, late=late_or_none, by_leaf=by_leaf)
         vars(factory)["_declared"] = _Declared(
             sampling=entry.sampling if sampling is None else sampling,

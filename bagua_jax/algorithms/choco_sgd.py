@@ -34,7 +34,7 @@ class ChocoSGDState(NamedTuple):
         return self._make((count, key, public, public))
 
 
-@algorithm("weight", "gossip")
+@algorithm("weight", "gossip", _needs_every_state=True)
 def choco_sgd(
     compressor: Compressor,
     *,

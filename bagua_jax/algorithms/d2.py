@@ -32,7 +32,7 @@ class D2State(NamedTuple):
         return self._replace(adapted=precision.copy(params))
 
 
-@algorithm("weight", "gossip")
+@algorithm("weight", "gossip", _needs_every_state=True)
 def d2(
     *,
     axis_name: AxisName,

@@ -42,6 +42,7 @@ class DelayedChocoState(NamedTuple):
     "gossip",
     late=lambda o: Late(1, o["staleness"], inside=False),
     overlaps=True,
+    _needs_every_state=True,
 )
 def delayed_choco(
     compressor: Compressor,

@@ -40,7 +40,11 @@ class TrackerState(NamedTuple):
         return TrackerState(count, key, tracker, mean_tracker)
 
 
-@algorithm("gradient", sampling=Sampling(means={"mean_tracker": "tracker"}))
+@algorithm(
+    "gradient",
+    sampling=Sampling(means={"mean_tracker": "tracker"}),
+    _needs_every_state=True,
+)
 def diana(
     compressor: Compressor,
     *,

@@ -47,7 +47,7 @@ class EcdPsgdState(NamedTuple):
         return EcdPsgdState(count, key, estimates)
 
 
-@algorithm("weight", "gossip")
+@algorithm("weight", "gossip", _needs_every_state=True)
 def ecd_psgd(
     compressor: Compressor,
     *,

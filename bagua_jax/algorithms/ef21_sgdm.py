@@ -36,7 +36,7 @@ class EF21MomentumState(NamedTuple):
         return EF21MomentumState(*sent.resized(new, params, workers), momentum)
 
 
-@algorithm("gradient")
+@algorithm("gradient", _needs_every_state=True)
 def ef21_sgdm(
     compressor: Compressor,
     *,

@@ -32,7 +32,7 @@ class ExactDiffusionState(NamedTuple):
         return self._replace(adapted=precision.copy(params))
 
 
-@algorithm("weight", "gossip")
+@algorithm("weight", "gossip", _needs_every_state=True)
 def exact_diffusion(
     *,
     axis_name: AxisName,

@@ -39,7 +39,7 @@ class LowPrecisionDecentralizedState(NamedTuple):
         return LowPrecisionDecentralizedState(count, key, replicas)
 
 
-@algorithm("weight", "gossip")
+@algorithm("weight", "gossip", _needs_every_state=True)
 @takes_old_names
 def low_precision_decentralized(
     compressor: Compressor = minmax_uint8(),  # noqa: B008  (immutable)

@@ -57,7 +57,7 @@ class PowerSGDState(NamedTuple):
         return jax.tree.map(lambda _: False, self)._replace(basis=unused)
 
 
-@algorithm("gradient", by_leaf=True, sampling=Sampling())
+@algorithm("gradient", by_leaf=True, sampling=Sampling(), _needs_every_state=True)
 @takes_old_names
 def powersgd(
     *,

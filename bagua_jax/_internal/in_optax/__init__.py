@@ -13,13 +13,16 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal import plain_means
+from bagua_jax._internal import one_copy, plain_means
 from bagua_jax._internal.in_optax import injection, place, templates
 from bagua_jax._internal.workarounds import flax_keys, unit_axes
 
 
 def fitted(
-    factory: Callable[..., Any], placement: str, takes_updates: bool
+    factory: Callable[..., Any],
+    placement: str,
+    takes_updates: bool,
+    needs_every_state: bool = False,
 ) -> Callable[..., Any]:
     """Wrap the factory of an algorithm, whose transforms then check their place."""
 
@@ -33,9 +36,12 @@ def fitted(
         algorithm = place.Algorithm(
             factory.__name__, placement, axis_name, takes_updates, is_exact
         )
+        update = tx.update
+        if needs_every_state:
+            update = one_copy.with_warning(update, factory.__name__, axis_name)
         new = tx._replace(
             init=functools.partial(_fitted_init, tx.init, algorithm),
-            update=functools.partial(_fitted_update, tx.update, algorithm),
+            update=functools.partial(_fitted_update, update, algorithm),
         )
         functools.update_wrapper(new.init, tx.init)
         functools.update_wrapper(new.update, tx.update)  # also copies its marks

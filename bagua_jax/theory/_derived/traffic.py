@@ -12,7 +12,7 @@ from jax.sharding import AbstractMesh, AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import branches, wire
-from bagua_jax._internal import jaxprs
+from bagua_jax._internal import jaxprs, one_copy
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.warning import warn
@@ -60,7 +60,8 @@ def _count(make: Callable[[], Any], n: int, d: int, shares: list[Any] | None) ->
         step, mesh=mesh, in_specs=P(), out_specs=P(), check_vma=False
     )
     x = jax.ShapeDtypeStruct((d,), jnp.float32, sharding=NamedSharding(mesh, P()))
-    traced = jax.jit(mapped).trace(x)
+    with one_copy.never_saved():
+        traced = jax.jit(mapped).trace(x)
     return wire.intended(traced.lower(lowering_platforms=("cpu",))).bytes_per_worker
 
 

@@ -316,7 +316,6 @@ def test_the_table_is_what_the_command_prints(tmp_path: Path):
     assert min(float(accuracy) for _, accuracy, *_ in found) > int(least)
 
 
-@pytest.mark.release
 def test_shell_blocks_run_in_order(tmp_path: Path):
     for block in of("yaml"):
         (tmp_path / "pasted.yaml").write_text(block.text, encoding="utf-8")

@@ -77,6 +77,16 @@ def data_parallel(
     Communication:
         That of the step, and an all-reduce for each scalar that it returns.
 
+    Notes:
+        Returned integers, such as counts, have one row per worker; add them up.
+        Bind static arguments before you decorate the step, with ``functools.partial``.
+        ``with_sharding_constraint`` in the step takes a ``PartitionSpec`` without a
+        mesh, and without the workers' axis. :func:`bagua_jax.sharded` needs ``init``.
+
+        Inside your own ``jax.jit``, the step needs a mesh with automatic axes. On a
+        mesh with explicit axes, ``step.lower(...).compile()`` does not spare the first
+        call its own compilation.
+
     Example:
         >>> import jax, jax.numpy as jnp, optax
         >>> from bagua_jax import value_and_grad

@@ -118,6 +118,18 @@ class Workers:
                 hold whole nodes or an equal part of one, and ``shards`` must be empty.
                 A single CPU device is shared only if it is passed as ``devices``.
 
+        Notes:
+            For workers that share devices, a run reports bytes as if each had its own
+            device, but ``wire.count`` counts what a device sends. For a mean within
+            groups, devices all-reduce one vector per group. Checkpoints continue on
+            any number of devices. To plan without them, use ``Workers.abstract(64,
+            per_device=8)``. On CPUs, the command line makes one device per worker.
+
+            Such workers refuse ``exchange=``, ``spread``, ``local_training``,
+            ``axis_index_groups``, and collectives inside ``custom_vmap`` or linear
+            solvers. Only reductions can span two axes at once. Configs refuse
+            ``placement``, ``overlap`` and ``background``.
+
         Example:
             >>> import jax
             >>> Workers.devices(8, devices=jax.devices()[:1]).per_device

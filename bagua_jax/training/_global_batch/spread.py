@@ -72,6 +72,20 @@ def spread(
             summed over the workers already; or if ``tx`` lets models differ, but
             ``params`` is one model.
 
+    Notes:
+        Reading the gradients' norm, or ``grad.value``, costs an all-reduce, and warns.
+        To clip without it, chain ``optax.clip_by_global_norm`` between the algorithm
+        and the optimizer.
+
+        If the step adds gradients up in a loop, or needs arrays, decorate it with
+        :func:`bagua_jax.each_worker`, below ``jax.jit``. It then sees one worker's
+        gradients, and clips each worker's own gradient, with a warning.
+
+        If parameters are sharded over the workers (FSDP), XLA gathers parameters and
+        state, and the call warns; pass a compressor as ``exchange=`` instead. If they
+        are sharded over another axis, wrap a transform that compresses in
+        :func:`bagua_jax.sharded`. For float16 use :func:`bagua_jax.dynamic_loss_scale`.
+
     Example:
         >>> import bagua_jax
         >>> from bagua_jax.algorithms import bytegrad

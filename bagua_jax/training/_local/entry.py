@@ -99,6 +99,10 @@ def local_training(
         The same as ``algorithm``; each device exchanges its own shard.
 
     Notes:
+        The algorithm sees a complex leaf as a real one, [..., 2]. If the step accepts
+        only one worker's examples, ``metrics="mean"`` cannot join values per example;
+        it averages them, with a warning.
+
         **Master weights** need no change. A leaf that equals a parameter after every
         step, except for rounding, follows the exchange, and the most precise copy is
         sent. If the step overwrites a parameter in another way, from one flat vector or

@@ -6,14 +6,6 @@ from bagua_jax.algorithms import gradients, weights
 from bagua_jax.entries import Sampling, algorithm
 
 
-@algorithm("gradient", sampling=Sampling(), wait={"first": 1})
-def delay_adaptive(*, axis_name):
-    def step(g, state, params, plan, client):
-        return client.mean(scale(1 / (1 + client.staleness), g)), state
-
-    return gradients.transform("delay_adaptive", lambda x: (), step, axis_name)
-
-
 @algorithm("gradient", sampling=Sampling())
 def with_own_wait(*, axis_name, wait: float = 1.0):
     def step(g, state, params, plan, client):

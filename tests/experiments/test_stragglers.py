@@ -1,6 +1,7 @@
 """Runs with a simulated clock equal an event loop, or are refused with a reason."""
 
 import math
+import re
 import sys
 from pathlib import Path
 from unittest import mock
@@ -8,6 +9,7 @@ from unittest import mock
 import event_loop as loops
 import numpy as np
 import pytest
+import yaml
 from event_loop import SLOW, adamw, mixes, moves, one_epoch, sgd
 
 from bagua_jax import experiments, network, virtual
@@ -164,12 +166,6 @@ SERVED = {
         EPOCHS | ADAMW,
         adamw(one_epoch, 0.05, keeps=False),
         moves(),
-    ),
-    "delay_adaptive": (
-        entry("late_methods:delay_adaptive", 1),
-        {},
-        sgd(1),
-        moves(power=1),
     ),
     "second_gradient": (
         entry("late_methods:extragradient", 2, local_steps=2),
@@ -360,6 +356,33 @@ def test_reports_show_simulated_time_and_average_seeds_at_equal_times(train, lab
     assert '"in time": {"eval/loss"' in Path(folder, "report.html").read_text("utf-8")
     status, _, err = lab.main("compare", folder, "--network", "10gbit")
     assert status == 2 and "have a simulated clock" in err
+
+
+PAGE = (Path(__file__).parents[2] / "docs/asynchrony.md").read_text("utf-8")
+
+
+def test_the_page_opens_with_the_shipped_config():
+    first, federated = map(yaml.safe_load, re.findall("(?s)```yaml\n(.*?)```", PAGE))
+    shipped = config.load("stragglers")
+    assert config.parse_experiment(first | {"sweep": shipped.sweep}) == shipped
+    assert config.parse_experiment(federated).taking == 20
+
+
+@pytest.mark.release_except("adaptive")
+@pytest.mark.parametrize("name", ["adaptive", "nobody_slow", "all_dropped"])
+def test_a_recipe_of_the_page_equals_the_event_loop(train, lab, monkeypatch, name):
+    source = "".join(re.findall("(?s)```python\n(# .*?)```", PAGE))
+    (lab.root / "late_methods.py").write_text(source, "utf-8")
+    monkeypatch.syspath_prepend(lab.root)
+    prox = "prox(local_steps=3, learning_rate=0.1, mu=0.5"
+    call, first, job, server = {
+        "adaptive": ("adaptive", 1, sgd(1), moves(power=1)),
+        "nobody_slow": (f"{prox}, slow=0)", 8, sgd(3, proximal=0.5), moves()),
+        "all_dropped": (f"{prox}, slow=1, drop=true)", 8, sgd(3), moves(0)),
+    }[name]
+    (run,) = train(f"late_methods:{call}")
+    rule = {"n": 8, "running": 8, "seconds": 40, "first": first}
+    assert_same_model(run, loops.with_a_server(job, server, **rule))
 
 
 REFUSED = [

@@ -1,6 +1,6 @@
 """Replace the counted links of a run by those that its method has recorded."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -12,7 +12,7 @@ from bagua_jax.experiments.runs._training import reports
 PART = "recorded by the method"
 
 
-def links_in(lines: Sequence[Mapping[str, Any]]) -> dict[str, np.ndarray]:
+def links_in(lines: _series.Records) -> dict[str, np.ndarray]:
     """Return the bytes [steps] of each recorded link, as means over the cohorts."""
     return {
         link: np.array([line.get(name, 0.0) for line in lines if line["step"]])

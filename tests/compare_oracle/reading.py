@@ -17,7 +17,7 @@ _HEADERS = {
     "gain": "gain",
     "speed-up": "gain",
     "final": "final",
-    "best test": "final",
+    "best accuracy": "final",
     "predicted samples": "throughput",
     "predicted scaling": "efficiency",
     "predicted seconds per step": "time",
@@ -181,13 +181,11 @@ class Reader:
                 cells = panel.images[0].get_array().filled(np.nan)
                 self._check("drawn", words, "value", cells[i, j])
         elif panel.containers:
-            for name, bar in zip(
-                panel.get_yticklabels(), panel.containers[-1], strict=True
-            ):
-                end = bar.get_x() + bar.get_width()
-                self._check(
-                    "drawn", f"{name.get_text()}, {title}", "value", end or np.nan
-                )
+            bars = panel.get_yticklabels(), panel.containers[-1], panel.texts
+            for name, bar, text in zip(*bars, strict=True):
+                is_fault = text.get_text().strip()[0].isalpha()
+                end = np.nan if is_fault else bar.get_x() + bar.get_width()
+                self._check("drawn", f"{name.get_text()}, {title}", "value", end)
         elif panel.get_xlabel() not in ("", "seconds, measured"):
             legend = panel.get_legend()
             inside = (

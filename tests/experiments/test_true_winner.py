@@ -3,6 +3,7 @@
 import json
 import pickle
 import re
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -257,3 +258,20 @@ def test_the_frame_has_the_used_rate_and_the_costs_so_far(lab):
     assert [*rows.rounds_so_far] == [2, 5, 6] and [*rows.epochs_so_far] == [0.5, 2, 3]
     seconds = sum(stretch["seconds"] for stretch in runs[0].timing)
     assert rows.seconds_so_far[12] == pytest.approx(seconds)
+
+
+@pytest.mark.release
+def test_the_python_examples_of_the_manual_run(lab, monkeypatch):
+    text = (Path(__file__).parents[2] / "docs/sweeps.md").read_text("utf-8")
+    config, task, *examples = re.findall(r"```(?:yaml|python)\n(.*?)```", text, re.S)
+    monkeypatch.chdir(lab.root)
+    monkeypatch.syspath_prepend(lab.root)
+    Path("held_out.py").write_text(task)
+    flags = "--task held_out:task --steps 10 --grid seed=0".split()
+    flags += [f"algorithms.{x}.compressor.ratio=0.01,0.1" for x in ("ef21", "ef_sgd")]
+    assert lab.main("sweep", lab.text(config), *flags)[0] == 0
+    _, out, _ = lab.main("compare", "runs", "--panel", "ratio", "--metric", "accuracy")
+    assert "val_accuracy chooses" in out
+    names = {}
+    exec("".join(examples), names)
+    assert len(names["result"].table) == 5 and Path("restyled.png").exists()

@@ -140,7 +140,7 @@ class Comparison:
             return [printed], written
         paper = effect_tables.sheet(effect, self._layout.renamed)
         shown = {effect.cost, effect.field}
-        if self._question.kind == "curves":
+        if self._question.has_curves:
             shown.add(self._question.cost)
         if shown & {"predicted", "network", *costs.PACES}:
             paper.notes.extend(self._prediction_notes())

@@ -224,10 +224,11 @@ _TRAIN_LOSS_HEADERS = ("training loss", "train loss")  # in wide and narrow tabl
 
 def _table(results: Sequence[Result], width: int) -> Table:
     metric = _first_metric(results)
+    metric_name = words(metric, [result.found for result in results])
     factor = percent.factor(f"eval/{metric}", (r.found for r in results))
     is_wide = width >= 98
     columns = {  # header: cell for a summary
-        words(metric): lambda s: percent.text(s[f"eval/{metric}"], factor),
+        metric_name: lambda s: percent.text(s[f"eval/{metric}"], factor),
         "workers' own models": lambda s: _format_worker_range(metric, s, factor),
         "workers' training loss": lambda s: f"{s['train/loss_last_10']:.3g}",
         "bytes /step": lambda s: _wire_cell(s, "bytes_per_worker", human_bytes),
@@ -246,7 +247,7 @@ def _table(results: Sequence[Result], width: int) -> Table:
     run = results[0].found.run
     if run and _server.has_server(run):  # it has one model, and no peers
         columns = {
-            words(metric): columns[words(metric)],
+            metric_name: columns[metric_name],
             "clients' training loss": lambda s: f"{s['train/loss_last_10']:.3g}",
             "uplink /step": lambda s: link_cell(s, "uplink"),
             "downlink /step": lambda s: link_cell(s, "downlink"),
@@ -358,16 +359,17 @@ def _format_consensus(summary: dict[str, Any]) -> str:
 
 def _caption(config: ExperimentConfig, results: Sequence[Result]) -> str:
     metric = _first_metric(results)
+    metric_name = words(metric, [result.found for result in results])
     last = min(10, max(result.found.summary["steps"] for result in results))
     if (run := results[0].found.run) and _server.has_server(run):
         return (
-            f"{words(metric)}: of the server's model. training loss: mean over the "
+            f"{metric_name}: of the server's model. training loss: mean over the "
             f"cohorts of the last {last} steps. uplink, downlink: bytes per step, as a "
             "mean over all clients, also the absent ones. steps/s: on this machine."
         )
     sent = "would send" if config.where == "simulate" else "sends"
     return (
-        f"{words(metric)}: of the averaged model. workers' own models: mean (lowest "
+        f"{metric_name}: of the averaged model. workers' own models: mean (lowest "
         "to highest), if they differ. training loss: each worker's model on its "
         f"own batches, mean over workers and the last {last} steps. bytes, messages: "
         f"what a worker {sent} per step after any warm-up, counted in the compiled "
@@ -428,6 +430,7 @@ def _draw_figures(
     seconds: Mapping[str, np.ndarray | None],
 ) -> list[Path]:
     metric = _first_metric(results)
+    metric_name = words(metric, [result.found for result in results])
     sent = "would have sent" if config.where == "simulate" else "sent"
     axes = {
         "steps": rounds.worded("optimizer steps", (r.found for r in results)),
@@ -465,7 +468,7 @@ def _draw_figures(
         ]
         if curves:
             paths = [folder / f"loss_vs_{axis}.{suffix}" for suffix in ("png", "svg")]
-            found.append(Figure(paths, title, name, words(metric), curves))
+            found.append(Figure(paths, title, name, metric_name, curves))
     draw_all(found[0], found[1:])
     return [path for figure in found for path in figure.paths]
 

@@ -117,6 +117,7 @@ ARGUMENTS = {
 
 
 @pytest.mark.release
+@pytest.mark.filterwarnings("ignore:.* without a clock no client")
 @pytest.mark.parametrize("name", [k for k, x in REGISTRY.items() if x.sampling])
 def test_a_sampled_run_trains_and_continues_inside_a_round(lab, name):
     own = {"name": name} | ARGUMENTS.get(name, {})

@@ -90,8 +90,9 @@ def resolve_algorithm(
         ] in compressors.REGISTRY:
             resolved[name] = written
     arguments = Arguments(resolved, given, computed=computed)
-    algorithm = dataclasses.replace(algorithm, arguments=arguments)
-    return WaitingAlgorithm(**vars(algorithm) | {"_wait": wait}) if wait else algorithm
+    if wait:
+        algorithm = dataclasses.replace(WaitingAlgorithm(**vars(algorithm)), _wait=wait)
+    return dataclasses.replace(algorithm, arguments=arguments)
 
 
 def _whole_number(formula: str, config: Conditions, where: str) -> int:

@@ -2,13 +2,13 @@
 
 import dataclasses
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any
 
 from bagua_jax.experiments.config._fields import COUNT, MAX_COUNT, require_ranges
 from bagua_jax.experiments.config._types import parse_dataclass
 from bagua_jax.experiments.config.messages import ConfigError, quote
 
-NEVER: Literal["never"] = "never"
+NEVER = "never"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -24,8 +24,8 @@ class Buffer:
         return {name: x for name, x in vars(self).items() if x is not None}
 
 
-Wait = Buffer | Literal["never"] | None
-"""With ``None`` an update waits for all workers."""
+Wait = Buffer | str | None
+"""The text is :data:`NEVER`. With ``None`` an update waits for all workers."""
 
 
 def read(written: Any, default: Mapping[str, int] | None, where: str) -> Wait:

@@ -18,7 +18,7 @@ def of(run: Run) -> Timeline:
         return _make(run)
     settings = run.identity | {"optimizer": None}
     if not names.is_own(run.algorithm.name):  # ours send the same at any rate
-        settings["algorithm"] = settings["algorithm"] | {"learning_rate": None}
+        settings["algorithm"] = run.identity["algorithm"] | {"learning_rate": None}
     if (key := repr(settings)) not in _known:
         _known[key] = _make(run)
     return _known[key]

@@ -2,6 +2,9 @@
 
 Each command is a fresh process, so its CPU seconds include all imports. To compare with
 another version, unpack it (``git archive COMMIT``) and pass its folder as ``--other``.
+
+``--study`` times a small study instead: ``experiments.run``, the same call again,
+``theory.simulate``, and a loop in NumPy. No compiled program is read from disk.
 """
 
 import argparse
@@ -9,7 +12,10 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
+
+from benchmarks import _small_study
 
 SWEEP = (
     "sweep quadratic --experiment grid --steps 200 --eval-every 10 --workers 8 --grid "
@@ -34,13 +40,63 @@ def seconds(command: str, version: Path, folder: str) -> float:
     return user + after.children_system - before.children_system
 
 
+def cpu_seconds(call: Callable[..., object], *args: object) -> float:
+    """Return the CPU seconds of a call, with those of the processes that it starts."""
+    before = sum(os.times()[:4])
+    call(*args)
+    return sum(os.times()[:4]) - before
+
+
+def time_study(lengths: list[int], folder: str) -> None:
+    """Print a row for each length in new processes, and then in this one."""
+    os.environ["JAX_ENABLE_COMPILATION_CACHE"] = "false"
+    peaks = []
+
+    def new(name: str, steps: int) -> None:
+        command = [
+            sys.executable,
+            "-m",
+            _small_study.__name__,
+            name,
+            str(steps),
+            folder,
+        ]
+        peaks.append(int(subprocess.check_output(command)))
+
+    def warm(name: str, steps: int) -> None:
+        _small_study.CALLS[name](steps, f"{folder}/warm")
+
+    print(
+        "| process | steps | run | again | simulate | NumPy | run / simulate |", end=""
+    )
+    print(" again / simulate | run, peak MB |\n|---|" + "--:|" * 8)
+    for call in new, warm:
+        if call is warm:
+            _small_study.run(500, f"{folder}/warm", rate=0.1)
+        for steps in lengths:
+            peaks.clear()
+            times = [cpu_seconds(call, x, steps) for x in ("run", *_small_study.CALLS)]
+            cells = [call.__name__, f"{steps:,}", *(f"{x:.1f}" for x in times)]
+            cells += [f"{x / times[2]:.2f}" for x in times[:2]]
+            cells.append(f"{peaks[0] / 1e6:,.0f}" if peaks else "")
+            print(f"| {' | '.join(cells)} |", flush=True)
+
+
 def main() -> None:
     """Train the sweep, and print the best of two times for each command."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--other", type=Path, help="the folder of another version")
-    other = parser.parse_args().other
+    parser.add_argument(
+        "--study", type=int, nargs="+", metavar="STEPS", help="such as 1000 30000"
+    )
+    args = parser.parse_args()
+    if args.study and (args.other or min(args.study) < 100):
+        parser.error("--study needs at least 100 steps, and takes no --other")
+    other = args.other
     versions = {"this version": HOME} | ({"other": other} if other else {})
     with tempfile.TemporaryDirectory() as folder:
+        if args.study:
+            return time_study(args.study, folder)
         print("Training 200 runs ...", flush=True)
         seconds(f"{SWEEP} --part 0/1", other or HOME, folder)
         for command in "report runs", "compare runs", f"{SWEEP} --report-only":

@@ -14,6 +14,7 @@ FORMATS = {
     "e14fe731": 5,
     "f5637f55": 6,
     "20f07c5a": 6,
+    "a28c45ab": 6,
 }
 """The file format of each release, the oldest first."""
 

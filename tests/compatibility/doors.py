@@ -63,12 +63,11 @@ def door(algorithm: Any, placement: str) -> tuple[Any, Callable, Callable]:
 def record(file: Path) -> None:
     """Record the imported version, if it has the two functions."""
     import states
-    import table
 
     if not hasattr(bagua_jax, "local_training"):
         return
     found = {}
-    for row in table.ONE_EACH:
+    for row in states.rows():
         if row.placement not in ("gradient", "weight"):
             continue
         try:

@@ -23,11 +23,10 @@ def runs_of(source: str) -> list:
 def record(file: Path) -> None:
     """Write the names that the imported version gives."""
     import states
-    import table
 
     from bagua_jax.experiments import config
 
-    algorithms = [{"name": x.algorithm} | states.options_of(x) for x in table.ONE_EACH]
+    algorithms = [{"name": x.algorithm} | states.options_of(x) for x in states.rows()]
     names = {}
     for source in (*config.shipped(), *map(repr, algorithms)):
         try:

@@ -61,10 +61,9 @@ def sent(tx: Any, is_own: bool, dtype: str) -> float:
 def record(file: Path) -> None:
     """Record every algorithm of the version that is imported."""
     import states
-    import table
 
     found = {}
-    for row in table.ONE_EACH:
+    for row in states.rows():
         found[row.algorithm] = {"options": repr(states.options_of(row))}
         for dtype in DTYPES:
             args = row.chain("workers"), row.own_params, dtype

@@ -66,7 +66,9 @@ def interrupt(name: str, stop: int) -> None:
 @pytest.mark.filterwarnings("ignore:.* is kept although .* jax, jaxlib:UserWarning")
 @pytest.mark.release_except(f"batch_norm_gradients-{LAST_RELEASE}")
 @pytest.mark.parametrize(
-    "run", ["b9aecef4", "bf07944a", "e14fe731", "f5637f55", "20f07c5a"], indirect=True
+    "run",
+    ["b9aecef4", "bf07944a", "e14fe731", "f5637f55", "20f07c5a", "a28c45ab"],
+    indirect=True,
 )
 @pytest.mark.parametrize("name", RUNS | RUNS_SINCE_0_7)
 def test_an_interrupted_run_of_0_7_continues(run, name):

@@ -532,6 +532,7 @@ def test_help_and_star_imports_work_without_optional_dependencies():
         "exec('from bagua_jax import *', names)\n"
         "assert set(bagua_jax.__all__) <= set(names)\n"
         "more = {'__version__', 'aggregators', 'entries', 'experiments', 'saving'}\n"
+        "more.add('unreplicate')\n"
         "assert set(dir(bagua_jax)) ^ set(bagua_jax.__all__) == more\n"
         "public = [names[name] for name in bagua_jax.__all__]\n"
         "for each in [*public, bagua_jax.theory.mixing]:\n"

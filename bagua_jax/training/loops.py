@@ -148,9 +148,14 @@ def make(
         return mapping.run(workers, step_reduced, args, arg_specs, (specs, *out_specs))
 
     def average_state(state):
-        leaves, structure = jax.tree.flatten(state)
+        leaves, structure = jax.tree.flatten_with_path(state)
+        # A state from a plain init has no worker axes before its first step.
+        of_one = {path: x.shape for path, x in jax.tree.leaves_with_path(types)}
         pairs = zip(leaves, spec_leaves(specs_of(state)), strict=True)
-        return structure.unflatten(x if s == P() else average(x) for x, s in pairs)
+        return structure.unflatten(
+            x if spec == P() or x.shape == of_one.get(path) else average(x)
+            for (path, x), spec in pairs
+        )
 
     def stack(state):
         shapes = jax.tree.leaves(added_fields.match(types, state))

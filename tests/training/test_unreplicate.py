@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from bagua_jax import Workers, unreplicate
+from bagua_jax import Workers, algorithms, data_parallel, unreplicate
 
 RECIPE = str(Path(__file__).parents[2] / "docs" / "recipes" / "pmap.py")
 on_devices = jax.pmap(lambda tree: tree)
@@ -75,6 +75,22 @@ def test_a_starred_import_keeps_the_unreplicate_of_flax():
     names = {}
     exec("from flax.jax_utils import unreplicate\nfrom bagua_jax import *", names)
     assert names["unreplicate"] is not unreplicate
+
+
+@pytest.mark.quick
+def test_data_parallel_averages_only_a_state_with_a_worker_axis():
+    tx = algorithms.local_sgd(axis_name="data", local_steps=2)
+
+    @data_parallel(jax.make_mesh((4,), ("data",)), axis="data")
+    def step(state, x):
+        moves, opt = tx.update(x[0], state[1], state[0])
+        return state[0] + moves, opt
+
+    w = np.float32([0, 1, 2, 3])
+    first = w, tx.init(w)
+    later = step(first, np.eye(4, dtype="f4"))
+    np.testing.assert_array_equal(step.loop.average(first)[0], w)
+    np.testing.assert_array_equal(step.loop.average(later)[0], w + 0.25)
 
 
 IN_EACH_PROCESS = """

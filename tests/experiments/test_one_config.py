@@ -134,6 +134,8 @@ def test_each_task_has_its_own_best_rate(lab):
     rows = json.loads((lab.root / "small-sweep/sweep.json").read_text())["settings"]
     best = {x["settings"]["task"]: x["settings"][RATE] for x in rows if x["best"]}
     assert best == {"libsvm(l2=10)": 0.05, "libsvm(l2=1/100)": 0.3}
+    kept = experiments.compare(lab.root / "small-sweep", by="l2=1/100")
+    assert {run.run.task for run in kept} == {"libsvm(l2=1/100)"}
 
 
 def test_a_grid_may_list_problems(lab, capsys):
@@ -164,6 +166,9 @@ def test_a_fraction_is_a_number():
         catalog.compressor("topk(1/0)")
     rows = _fields.opened([{"compressor": f"topk(1/{k})"} for k in (2, 4)])
     assert [row["compressor.ratio"] for row in rows] == [0.5, 0.25]
+    for name in "libsvm", "mine:task":
+        rows = _fields.opened([{"task": f"{name}(path={x})"} for x in ("1/1", "2/2")])
+        assert [row["task.path"] for row in rows] == ["1/1", "2/2"]
 
 
 # --- warnings ---

@@ -71,7 +71,7 @@ def _fields_of_entries(command: Any, flags: Iterable[str]) -> _Rules:
             own = [
                 algorithm.label
                 for algorithm in config.algorithms
-                if algorithm.arguments.get(name, value) != value
+                if _own_fields.without_imports(algorithm).get(name, value) != value
             ]
             if own:
                 yield flag, f"on the own {name} of {', '.join(own)}"

@@ -16,7 +16,7 @@ import numpy as np
 
 from bagua_jax import compressors, topologies
 from bagua_jax.compressors import Compressor
-from bagua_jax.experiments.config import ExperimentConfig, catalog
+from bagua_jax.experiments.config import ExperimentConfig, _own_fields, catalog
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.config.strict_yaml import with_arguments
 from bagua_jax.experiments.runs._files.folders import REPLACED
@@ -49,7 +49,8 @@ def can_replace(
     """
     sizes = {x.n for x in things.values() if isinstance(x, Topology)}
     is_varied = config.sweep.keys() & {"workers", "per_node"}
-    is_varied = is_varied or any("workers" in x.arguments for x in config.algorithms)
+    of_entries = map(_own_fields.without_imports, config.algorithms)
+    is_varied = is_varied or any("workers" in fields for fields in of_entries)
     if sizes and (is_varied or sizes != {config.peers}):
         return False
     if not things:

@@ -34,6 +34,11 @@ def of(algorithm: AlgorithmConfig) -> dict[str, Any]:
     return {x: algorithm.arguments[x] for x in named if x not in _parameters(algorithm)}
 
 
+def without_imports(algorithm: AlgorithmConfig) -> dict[str, Any]:
+    """Return :func:`of` for a built-in algorithm, and nothing for a user's."""
+    return {} if ":" in algorithm.name else of(algorithm)
+
+
 def alone(algorithm: AlgorithmConfig, config: ExperimentConfig) -> ExperimentConfig:
     """Return the config that a separate command has for one entry.
 

@@ -134,11 +134,17 @@ def read_call(
 
 def _checked(parameter: inspect.Parameter, value: Any, where: str) -> Any:
     value = tuple(value) if isinstance(value, list) else value
+    value = _computed(parameter, value)
+    return check_value(_paths.expand(value), parameter.annotation, where)
+
+
+def _computed(parameter: inspect.Parameter, value: Any) -> Any:
+    """Compute a fraction such as 1/64, if the parameter takes numbers and no text."""
     hint = parameter.annotation
     types = (type(parameter.default),) if hint is parameter.empty else get_args(hint)
     if str not in types and any(x in (int, float) for x in (hint, *types)):
-        value = _arithmetic.constant(value)
-    return check_value(_paths.expand(value), parameter.annotation, where)
+        return _arithmetic.constant(value)
+    return value
 
 
 def bind(

@@ -105,11 +105,26 @@ def _parts(key: str, value: Any) -> dict[str, Any]:
         positions.get(at, f"argument_{at + 1}") if isinstance(at, int) else at: given
         for at, given in call.items()
     }
-    parts = {name: _arithmetic.constant(given) for name, given in parts.items()}
+    if kind != "learning_rate":  # a run stores the values of that field's formulas
+        parts |= _fractions(kind, call, parts)
     for name, default in defaults.items():
         if isinstance(default, int | float | str):
             parts.setdefault(name, default)
     return parts
+
+
+def _fractions(
+    kind: str, call: Mapping[Any, Any], parts: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Compute arguments such as 1/64, if their parameters are known to be numbers."""
+    written = [name for name, x in parts.items() if _arithmetic.constant(x) is not x]
+    if not written:
+        return {}
+    from bagua_jax.experiments.tasks import TASKS  # imports jax
+
+    task = TASKS.get(call["name"]) if kind == "task" else None
+    known = names.signature(task) if task else _parameters(kind, call)
+    return {x: names._computed(known[x], parts[x]) for x in written if x in known}
 
 
 def _defaults(kind: str, call: Mapping[Any, Any]) -> dict[str, Any]:
@@ -117,6 +132,10 @@ def _defaults(kind: str, call: Mapping[Any, Any]) -> dict[str, Any]:
     if kind == "sharding":
         name = _OF_SHARDINGS.get(call["name"])
         return {name: inspect.Parameter.empty} if name else {}
+    return {name: each.default for name, each in _parameters(kind, call).items()}
+
+
+def _parameters(kind: str, call: Mapping[Any, Any]) -> dict[str, inspect.Parameter]:
     if names.is_own(call["name"]) and 0 not in call:
         return {}  # the user's module need not be imported
     for candidate in (kind, *_KINDS):
@@ -125,5 +144,5 @@ def _defaults(kind: str, call: Mapping[Any, Any]) -> dict[str, Any]:
         except ConfigError:  # stored runs are also read without their code
             return {}
         if parameters:
-            return {name: each.default for name, each in parameters.items()}
+            return parameters
     return {}

@@ -41,8 +41,8 @@ def fedbuff(
         x \leftarrow x - \eta v
 
     Client i has trained from x_i to y_i, while the server has updated its model x
-    tau_i times. In a config with ``step_seconds``, ``wait: {first: K}`` sets the
-    buffer, by default 10; see docs/asynchrony.md. Without that clock no client is
+    tau_i times. In a config with ``step_seconds``, K is the field ``first`` of
+    ``wait``, by default 10; see docs/asynchrony.md. Without that clock no client is
     late, and the method is ``fedavgm``.
 
     Args:

@@ -66,8 +66,13 @@ def of(run: Run, task: Task, data: Data, arrays: Exact | None = None) -> Trace:
         )
     if line := run._timeline:  # a user's `slowdown` is in no traced program
         events = (x for x in (line.seconds, line.who, line.ends) if x is not None)
-        method = digests.of_values(program.method, *map(digests.of_array, events))
-        program = dataclasses.replace(program, method=method)
+        times = [*map(digests.of_array, events)]
+        program = dataclasses.replace(
+            program,
+            method=digests.of_values(program.method, times),
+            coarse=digests.of_values(program.coarse, times),
+            setting=digests.of_values(program.setting, run.seed),  # each has its times
+        )
     arrays = arrays or _fingerprint.exact(data)
     feed = source.feed
     order = np.concatenate(feed.members), feed.sizes, feed.indices(0, [0])

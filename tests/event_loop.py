@@ -159,7 +159,7 @@ class Result:
     times: list = dataclasses.field(default_factory=list)
     staleness: list = dataclasses.field(default_factory=list)  # of each used job
     heard: set = dataclasses.field(default_factory=set)
-    started: int = 0
+    started: list = dataclasses.field(default_factory=list)  # before each update
 
 
 def with_a_server(
@@ -210,7 +210,7 @@ def with_a_server(
             result.times.append(now)
             result.staleness += [m.staleness for m in inbox]
             result.heard |= {m.client for m in inbox}
-            result.started = started
+            result.started.append(started)
             inbox = []
             heap = sorted(e for e in heap if len(result.times) - e[3] <= max_staleness)
 

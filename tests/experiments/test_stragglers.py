@@ -208,11 +208,16 @@ def test_a_server_equals_the_event_loop(train, monkeypatch, name):
     times = sorted({record["clock/seconds"] for record in run.metrics})
     assert times == pytest.approx(sorted({0, *expected.times}))
     assert summary["rounds"] == len(expected.times)
-    assert summary["clock/jobs"] == expected.started
-    assert summary["clock/unused_jobs"] == expected.started - len(expected.staleness)
+    assert summary["clock/jobs"] == expected.started[-1]
+    assert summary["clock/unused_jobs"] == expected.started[-1] - len(
+        expected.staleness
+    )
     assert summary["clock/unheard_workers"] == n - len(expected.heard)
-    last = experiments.frame([run]).iloc[-1]
-    assert n * last["downlink_bytes"] == pytest.approx(size * expected.started)
+    rounds = experiments.frame([run])[:: algorithm.get("local_steps", 1)]
+    np.testing.assert_allclose(
+        n * rounds["downlink_bytes"][1:] / size, expected.started
+    )
+    last = rounds.iloc[-1]
     if "compressor" not in algorithm:
         assert n * last["uplink_bytes"] == pytest.approx(size * len(expected.staleness))
     if run.run.seconds:
@@ -345,9 +350,13 @@ def test_reports_show_simulated_time_and_average_seeds_at_equal_times(train, lab
     assert (panel.get_xlabel(), panel.get_xscale()) == ("seconds, simulated", "linear")
     records = experiments.frame(runs).dropna(subset="eval/loss")
     at = [0, 10, 20, 30, 40]
-    until = (records[records["clock/seconds"] <= t].groupby("seed") for t in at)
+    until = [records[records["clock/seconds"] <= t].groupby("seed") for t in at]
     means = [by_seed["eval/loss"].last().mean() for by_seed in until]
     np.testing.assert_allclose(panel.get_lines()[0].get_data(), [at, means])
+    (panel,) = experiments.compare(folder, panel="steps").figure.axes
+    steps = [by_seed["step"].last().mean() for by_seed in until]
+    np.testing.assert_allclose(panel.get_lines()[0].get_data(), [steps, means])
+    assert len(experiments.load(folder)) == 2  # and no warning of unlike programs
     lab.draws = False
     status, out, _ = lab.main("compare", folder, "--until", "end")
     staleness = np.mean([run.summary["clock/staleness_mean"] for run in runs])
@@ -444,6 +453,7 @@ DOUBTED = {
         {"link": "1gbit"},
         "not those that it records",
     ),
+    "ties": (entry(SGD, 1), {"slowdown": None}, "at the very same time"),
     "untimed": ("fedbuff(local_steps=2)", UNTIMED, "no client of fedbuff is late"),
     "waits": (BAGUA | {"wait": None}, {}, "Add wait: never"),
     "size": ("fedasync", EPOCHS | {"weighting": "size"}, "size has no effect"),

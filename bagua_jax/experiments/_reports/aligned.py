@@ -228,8 +228,12 @@ def by_seed(
         return None  # curves from other programs may have no training loss
     if not all(axis in axes for axes in setting.axes):
         return None
-    if axis == "predicted" and setting.runs[1:] and setting.runs[0].run.seconds:
-        at, recorded = simulated.at_equal_times(setting.runs, key)
+    config = setting.runs[0].run
+    if setting.runs[1:] and config and config.seconds:  # seeds differ in their steps
+        at, steps, recorded = simulated.at_equal_times(setting.runs, key)
+        if axis != "predicted":
+            pairs = zip(setting.axes, steps, strict=True)
+            at = np.mean([axes[axis](of_seed) for axes, of_seed in pairs], 0)
     else:
         steps, recorded = _curves_by_seed(setting, key)
         at = np.mean([axes[axis](steps) for axes in setting.axes], 0)

@@ -248,7 +248,14 @@ def _chart_data(
     }
 
 
-_LARGE_KEYS = ("wire", "staleness", "link_parts", _origins.STEPS, _timetable.KEY)
+_LARGE_KEYS = (
+    "wire",
+    "staleness",
+    "link_parts",
+    _origins.STEPS,
+    _origins.OF_CLOCK,
+    _timetable.KEY,
+)
 
 
 def _only_at(steps: np.ndarray, cost: dict[str, Any] | None) -> dict[str, Any] | None:

@@ -51,8 +51,10 @@ def seconds(run: Finished) -> np.ndarray:
     return _series.curve(run.metrics, SECONDS)[1]
 
 
-def at_equal_times(runs: Sequence[Finished], key: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return times, [k], and the newest value of each seed by then, [seeds, k].
+def at_equal_times(
+    runs: Sequence[Finished], key: str
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return times, [k], and each seed's newest step and value by then, [seeds, k].
 
     The runs have the same ``seconds``. The times end where one of them has diverged.
     """
@@ -72,7 +74,9 @@ def at_equal_times(runs: Sequence[Finished], key: str) -> tuple[np.ndarray, np.n
     if "accuracy" in key and at[0] == 0 < at[-1]:  # the untrained model
         at = at[1:]
     newest = (x.searchsorted(at, "right") - 1 for x in times)
-    return at, np.array([y[k] for (_, y), k in zip(curves, newest, strict=True)])
+    points = [np.array(curve)[:, k] for curve, k in zip(curves, newest, strict=True)]
+    steps, values = np.stack(points, 1)
+    return at, steps, values
 
 
 def numbers(run: Finished) -> dict[str, float]:
@@ -123,7 +127,7 @@ def notes(runs: Sequence[Finished]) -> list[str]:
     lines = [
         f"Time is simulated from step_seconds and slowdown; {messages}.",
         "Staleness: the updates or exchanges during a job.",
-        "Unused jobs were cancelled, or unfinished at the end.",
+        "Unused jobs were cancelled, or still running at the last update.",
     ]
     batches = {(run.run.step_seconds, run.run.batch_size) for run in runs}
     if len(batches) > len(dict(batches)):

@@ -6,6 +6,7 @@ A summary has these keys only if it has such costs:
   ``downlink``, ``bytes`` (between devices), ``rounds`` or ``epochs``.
 - ``recorded_links``: by the name of a link, the bytes of each step as :func:`packed`
   writes them. Only their proportions are used; ``LINK_bytes_per_worker`` is the mean.
+- ``clock_links``: the same, for a downlink that also serves the unused jobs of a clock.
 """
 
 import base64
@@ -17,6 +18,7 @@ import numpy as np
 
 KEY = "cost_origins"
 STEPS = "recorded_links"
+OF_CLOCK = "clock_links"
 
 RECORDED = "recorded"  # by the method, with ``client.record``
 EXPECTED = "expected"  # from the stated shares of branches
@@ -27,6 +29,11 @@ def packed(sizes: np.ndarray) -> str:
     return base64.b64encode(zlib.compress(sizes.astype("<f8").tobytes())).decode()
 
 
+def by_step(summary: Mapping[str, Any]) -> dict[str, str]:
+    """Return the packed bytes of the links that a summary has for each step."""
+    return summary.get(OF_CLOCK, {}) | summary.get(STEPS, {})
+
+
 def recorded_totals(summary: Mapping[str, Any], link: str) -> np.ndarray | None:
     """Add up a link's bytes over 0, 1, 2, ... steps; ``None`` if it is not recorded.
 
@@ -34,7 +41,7 @@ def recorded_totals(summary: Mapping[str, Any], link: str) -> np.ndarray | None:
     >>> recorded_totals({STEPS: steps, "uplink_bytes_per_worker": 4}, "uplink").tolist()
     [0.0, 8.0, 8.0, 12.0]
     """
-    text = summary.get(STEPS, {}).get(link)
+    text = by_step(summary).get(link)
     if text is None:
         return None
     sizes = np.frombuffer(zlib.decompress(base64.b64decode(text)), "<f8")

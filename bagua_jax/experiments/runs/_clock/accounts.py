@@ -6,7 +6,7 @@ import numpy as np
 
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config._timeline import SECONDS
-from bagua_jax.experiments.runs import _timetable
+from bagua_jax.experiments.runs import _origins, _timetable
 
 NAMES = (
     SECONDS,
@@ -30,7 +30,11 @@ def added(run: Run, summary: dict[str, Any]) -> dict[str, Any]:
     if timeline.who is not None and timeline.started is not None:
         started = int(timeline.started[rounds - 1])
         heard = len(np.unique(timeline.who[:rounds]))
-        summary = _with_more_downloads(summary, started / used)
+        if started > used and summary["downlink_bytes_per_worker"] and summary["steps"]:
+            factors = np.diff(timeline.started, prepend=0) / run.taking
+            summary = _with_more_downloads(
+                summary, factors.repeat(timeline.period)[:steps]
+            )
     elif timeline.ends is not None:
         ends = timeline.ends[:steps]
         late = late[ends]
@@ -49,8 +53,11 @@ def added(run: Run, summary: dict[str, Any]) -> dict[str, Any]:
     return summary | dict(zip(NAMES, numbers, strict=True))
 
 
-def _with_more_downloads(summary: dict[str, Any], factor: float) -> dict[str, Any]:
-    """Count the models that unused jobs have received, evenly over the run."""
+def _with_more_downloads(
+    summary: dict[str, Any], factors: np.ndarray
+) -> dict[str, Any]:
+    """Count a model for each job that begins; ``factors`` [steps] are per used job."""
+    factor = float(factors.mean())
     more = {
         name: size * factor
         for name, size in summary.items()
@@ -59,4 +66,4 @@ def _with_more_downloads(summary: dict[str, Any], factor: float) -> dict[str, An
     if sizes := summary.get(_timetable.KEY, {}).get("downlink_bytes"):
         of_kinds = {"downlink_bytes": [size * factor for size in sizes]}
         more[_timetable.KEY] = summary[_timetable.KEY] | of_kinds
-    return summary | more
+    return summary | more | {_origins.OF_CLOCK: {"downlink": _origins.packed(factors)}}

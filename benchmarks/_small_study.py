@@ -63,7 +63,7 @@ def numpy(steps: int, folder: str) -> None:
     from matplotlib.figure import Figure
 
     rows = FEATURES * LABELS[..., None]
-    ring = sum(np.roll(np.eye(WORKERS), k, 0) for k in (-1, 0, 1)) / 3
+    ring = np.mean([np.roll(np.eye(WORKERS), k, 0) for k in (-1, 0, 1)], 0)
     figure = Figure()
     panel = figure.subplots()
     for name in METHODS:

@@ -73,7 +73,7 @@ class Files:
         path = self._folder / ".drawn.json"
         stored = integrity.glance(path)
         match stored.get(kind):
-            case {"files": [_, *_] as names} as old if old == entry(names):
+            case {"files": list(names)} as old if names and old == entry(names):
                 return names
         names = [file.name for file in draw()]
         with contextlib.suppress(OSError):  # it then draws again

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from flax import jax_utils, serialization
+from flax import serialization
 from jax.experimental import multihost_utils
 
 import bagua_jax  # new
@@ -72,7 +72,7 @@ def run(until):
     if checkpoint.exists():
         state = serialization.from_bytes(state, checkpoint.read_bytes())
     start = int(state["step"])
-    state = jax_utils.replicate(state)
+    state = jax.tree.map(lambda x: jnp.stack([x] * jax.local_device_count()), state)
     for step in range(start + 1, until + 1):
         state = jax.block_until_ready(train_step(state, batch(step)))
         if step % 5 == 0:

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import Tracer
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -91,7 +92,7 @@ def _is_key(x: Any) -> bool:
 
 def _require_device_axis(arrays: Sequence[tuple[str, Any]]) -> None:
     """Raise unless the first axis of all named arrays runs over the devices."""
-    if any(isinstance(x, jax.core.Tracer) for _, x in arrays):
+    if any(isinstance(x, Tracer) for _, x in arrays):
         raise ValueError(
             "unreplicate: the state must hold values, but it is traced. Call it "
             "outside of jit and pmap; inside of pmap, use jax.lax.pmean."

@@ -20,7 +20,7 @@ def register() -> None:
             )
 
 
-def _restore(like: jax.Array, stored: Any) -> Any:
+def _restore(like: Any, stored: Any) -> Any:
     """Make a key of its integers. Orbax and pickle return a key, which passes."""
     if getattr(stored, "dtype", None) != jnp.uint32:
         return stored

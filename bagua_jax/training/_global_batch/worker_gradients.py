@@ -9,6 +9,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import Tracer
 
 from bagua_jax import processes
 from bagua_jax._internal import warning
@@ -292,7 +293,7 @@ def _is_of_one_process(x: Any) -> bool:
     """Return whether an array has rows for the devices of one of several processes."""
     if processes.count() == 1 or np.shape(x)[:1] != (jax.local_device_count(),):
         return False
-    if isinstance(x, jax.core.Tracer):
+    if isinstance(x, Tracer):
         return jax.typeof(x).sharding.mesh.size <= jax.local_device_count()
     return getattr(x, "is_fully_addressable", True)
 

@@ -29,6 +29,7 @@ __all__ = ["PowerSGDState", "powersgd"]
 
 _MIN_UNBATCHED_SIZE = 2**18  # elements; smaller matrices are multiplied in batches
 _MIN_SIZE_TO_WARN = 64  # in elements; no warning if a smaller model stays uncompressed
+_RANK = 2
 _NO_BASIS = (1, 1)  # the shape of a placeholder; a single column is never compressed
 
 
@@ -52,9 +53,17 @@ class PowerSGDState(NamedTuple):
         )
         return PowerSGDState(count, basis, mean_or_zeros(self.error, workers))
 
-    def _placeholders(self) -> "PowerSGDState":
-        unused = jax.tree.map(lambda q: q.shape[-2:] == _NO_BASIS, self.basis)
-        return jax.tree.map(lambda _: False, self)._replace(basis=unused)
+    def _emptied(self) -> "PowerSGDState":
+        """Give placeholders the shape [0, rank], by which stored runs are known."""
+        shapes = {q.shape[-2:] for q in jax.tree.leaves(self.basis)} - {_NO_BASIS}
+        rank = shapes.pop()[-1] if shapes else _RANK
+
+        def empty(q):
+            if q.shape[-2:] != _NO_BASIS:
+                return q
+            return jax.ShapeDtypeStruct((*q.shape[:-2], 0, rank), q.dtype)
+
+        return self._replace(basis=jax.tree.map(empty, self.basis))
 
 
 @algorithm("gradient", by_leaf=True, sampling=Sampling(), _needs_every_state=True)
@@ -62,7 +71,7 @@ class PowerSGDState(NamedTuple):
 def powersgd(
     *,
     axis_name: AxisName,
-    rank: int = 2,
+    rank: int = _RANK,
     warmup_steps: int = 0,
     min_compression: float = 2.0,
     seed: int = 0,

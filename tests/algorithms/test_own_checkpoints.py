@@ -18,6 +18,7 @@ from table import ROWS, Row
 
 import bagua_jax
 from bagua_jax import Workers, algorithms, compressors, saving
+from bagua_jax._internal import placeholders
 from bagua_jax.error_feedback import Memory
 
 PARAMS = {"kernel": np.ones((96, 64), "f4"), "bias": np.ones(64, "f4")}
@@ -124,6 +125,13 @@ def test_our_files_have_no_placeholders_of_powersgd():
     nested = serialization.msgpack_restore(serialization.to_bytes(state))
     for stored in saving.to_arrays(state), nested, jax.tree.leaves(state):
         assert_same(saving.upgrade(stored, state), state)
+
+
+@pytest.mark.quick
+def test_a_stored_run_knows_the_state_of_powersgd_by_its_released_shapes():
+    state = jax.eval_shape(algorithms.powersgd(axis_name="data", rank=3).init, PARAMS)
+    shapes = jax.tree.map(lambda x: x.shape, placeholders.emptied(state).basis)
+    assert shapes == {"kernel": (64, 3), "bias": (0, 3)}
 
 
 @pytest.mark.release_except("simulate")

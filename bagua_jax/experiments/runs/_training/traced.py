@@ -18,6 +18,7 @@ import jax
 import numpy as np
 
 from bagua_jax import Workers
+from bagua_jax._internal import placeholders
 from bagua_jax._internal.jaxprs import digests
 from bagua_jax._internal.jaxprs.digests import Digest
 from bagua_jax._internal.system.own_code import is_installed
@@ -163,7 +164,7 @@ def _program(
             data="",
             setting=setting,
             inputs=shapes,
-            state=_layout(state),
+            state=_layout(placeholders.emptied(state)),
             outline=evaluation,
             coarse=digests.of_values(model.coarse, method.coarse),
             opaque=sorted(model.opaque | method.opaque),

@@ -25,6 +25,7 @@ from bagua_jax.experiments._reports.comparison import Result
 from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments.config import _caches
 from bagua_jax.experiments.runs._files import integrity
+from bagua_jax.experiments.runs._training import evaluation
 from bagua_jax.experiments.runs.finished import Finished
 
 PROBLEM = theory.from_loss(lambda x, y: ((x - y) ** 2).mean(), 1.0, np.eye(2))
@@ -82,6 +83,15 @@ def test_a_longer_run_compiles_nothing_and_another_rate_only_its_step(tmp_path):
     assert run.model() == 0.5 + 0.5**7
 
 
+def test_another_start_trains_again_with_the_same_evaluation(tmp_path, monkeypatch):
+    train(tmp_path, figures=False)
+    compiled = evaluation.compile_judge.cache_info().misses
+    monkeypatch.setattr(PROBLEM, "params", np.array(5.5))
+    (run,) = train(tmp_path, figures=False)
+    assert run.metrics[0]["eval/gap"] == pytest.approx(25)
+    assert evaluation.compile_judge.cache_info().misses == compiled
+
+
 @pytest.mark.parametrize("command", ["run", "sweep"])
 def test_only_a_change_draws_again(tmp_path, monkeypatch, command):
     figures_drawn = []
@@ -113,7 +123,7 @@ def test_only_a_change_draws_again(tmp_path, monkeypatch, command):
     assert made() == (True, True)
     monkeypatch.setattr(drawn, "_version", lambda: "the next")
     assert made() == (True, True)
-    (folder / ".drawn.json").write_text('{"page": [')
+    (folder / ".drawn").write_text('{"page": [')
     assert made() == (True, True)
     assert made(overwrite=True) == (True, True)
 

@@ -1,6 +1,6 @@
 """Draw the page and the figures of an experiment only if they would change.
 
-``.drawn.json`` in its folder has a digest of all that a file was made from, and one of
+``.drawn`` in its folder has a digest of all that a file was made from, and one of
 the file. So a file is also drawn again if it was deleted, edited or replaced.
 """
 
@@ -70,7 +70,7 @@ class Files:
             check = integrity.check_of(ascii((self._inputs, options, contents)))
             return {"files": names, "check": check}
 
-        path = self._folder / ".drawn.json"
+        path = self._folder / ".drawn"
         stored = integrity.glance(path)
         match stored.get(kind):
             case {"files": list(names)} as old if names and old == entry(names):

@@ -1,7 +1,6 @@
 """A problem of ``theory.from_loss`` as a task, with the batches that theory assumes."""
 
 import dataclasses
-import functools
 import sys
 from typing import TYPE_CHECKING, Any, TypeGuard
 
@@ -45,7 +44,6 @@ def fields_of(problem: "LossProblem") -> dict[str, Any]:
     return {"workers": problem.n, "sharding": "natural", "batch_size": batch_size}
 
 
-@functools.lru_cache(maxsize=1)  # the next call finds its evaluation compiled
 def task_of(problem: "LossProblem") -> Task:
     """Return the task. Its metrics are of the workers' mean loss on all rows."""
     train = [a.reshape(-1, *a.shape[2:]) for a in problem._columns]
@@ -117,6 +115,16 @@ def as_digested(task: Task) -> Task:
     if not isinstance(task.evaluate, _Evaluation):
         return task
     return task._replace(evaluate=dataclasses.replace(task.evaluate, is_complete=False))
+
+
+def as_evaluated(task: Task) -> Task:
+    """Make all tasks of one problem equal, so that their evaluation compiles once.
+
+    Its loss is frozen, whereas another task's ``evaluate`` may read edited globals.
+    """
+    if not isinstance(task.evaluate, _Evaluation):
+        return task
+    return task._replace(init=None, loss=None, data=None)
 
 
 def _vector(params: Any) -> jax.Array:

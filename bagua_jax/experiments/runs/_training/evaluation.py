@@ -17,7 +17,7 @@ from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import Diverged, RunError
 from bagua_jax.experiments.runs._training.devices import to_host
 from bagua_jax.experiments.runs._training.program import Program, TrainState
-from bagua_jax.experiments.tasks import Task
+from bagua_jax.experiments.tasks import Task, _from_loss
 from bagua_jax.experiments.tasks._chunks import limited
 
 _SMALL_LOSS = 2  # a smaller training loss can double by the noise of its batch
@@ -44,6 +44,7 @@ def compile_judge(task: Task) -> Callable[..., dict]:
 def judge_of(run: Run, task: Task, batch_size: int) -> Callable[..., dict]:
     """Return the task's ``evaluate``, for at most as many samples at once as a step."""
     at_once = run.taking if run.where == "simulate" and not run._is_by_rounds else 1
+    task = _from_loss.as_evaluated(task)
     return compile_judge(limited(task, at_once * batch_size // run.accumulate))
 
 

@@ -444,7 +444,7 @@ MUTATIONS = {
     "a summed training loss": Mutation(
         "a client reports the sum of its losses",
         "bagua_jax/experiments/runs/_federated/epochs.py",
-        "return sums / counts",
+        "return sums / np.where(is_sum, 1, counts)",
         "return sums",
         "tests/experiments/test_runner_oracle.py -k 'default and FedAdam'",
     ),

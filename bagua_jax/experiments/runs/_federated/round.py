@@ -176,10 +176,11 @@ class Round:
         state = merge(start, changed)
         _, algorithm = self._chain.split(state.opt_state)
         samples = Samples(inputs.batch, inputs.whole, getattr(state, "task", None))
+        client = inputs.facts.id
         facts = inputs.facts
         model = true_model(state.params, facts)
         gradient = self._gradient(self._run.accumulate)
-        loss, grads, task = gradient(model, samples.batch, samples.task, facts.id)
+        loss, grads, task = gradient(model, samples.batch, samples.task, client)
         updates, optimizer = self._chain.local_update(
             grads, state.opt_state, state.params, facts
         )

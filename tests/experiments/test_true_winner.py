@@ -196,6 +196,17 @@ def test_a_file_keeps_a_curve_for_each_field_and_seed(tmp_path, compare, order):
 
 
 @quick
+def test_merged_cells_hold_for_their_whole_curves(tmp_path):
+    text = "alpha,seed,step,val_loss 1,0,1,9 ,,2,1 ,1,1,8 ,,2,2 5,0,1,7 ,,2,3"
+    (tmp_path / "merged.csv").write_text(text.replace(" ", "\n"))
+    ends = {
+        (run.settings["file.alpha"], run.settings["seed"]): run.summary["eval/loss"]
+        for run in read_curves(tmp_path / "merged.csv")
+    }
+    assert ends == {(1, 0): 1, (1, 1): 2, (5, 0): 3}
+
+
+@quick
 def test_the_job_that_resumes_a_curve_is_no_field(tmp_path):
     rows = {
         "job": [7, 7, 7, 8, 8],

@@ -1,6 +1,7 @@
 """The columns of a table of results that tell its curves apart, such as a seed."""
 
 import dataclasses
+import itertools
 import re
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -16,6 +17,18 @@ class Identity:
 
     label: str
     settings: Mapping[str, float | str]
+
+
+def fill_down(cells: Sequence[list[str]], step: int, columns: Iterable[int]) -> None:
+    """Fill merged cells, which a spreadsheet saves only in the first row of a curve."""
+    starts = [k for k, row in enumerate(cells) if row[step] == cells[0][step]]
+    if len(starts) < 2 or starts[1] == 1:
+        return
+    for column in columns:
+        filled = {k for k, row in enumerate(cells) if row[column]}
+        if 0 in filled and filled <= {*starts}:
+            for above, row in itertools.pairwise(cells):
+                row[column] = row[column] or above[column]
 
 
 def repeats_steps(

@@ -179,6 +179,8 @@ def _read_table(path: Path) -> dict[str, Log]:
     plain = ["_".join(names.words(name)) for name in header]
     if "epoch" in plain[step]:
         warn(f"{path}: counts epochs, which tables and figures will show as steps.")
+    described = (i for i, name in enumerate(header) if not _is_curve_name(name, ""))
+    curve_fields.fill_down(cells, step, described)
     runs, tags, splits, data = (
         [i for i, name in enumerate(plain) if name in known]
         for known in (_RUN_COLUMNS, _TAG_COLUMNS, _SPLIT_COLUMNS, _DATA_COLUMNS)

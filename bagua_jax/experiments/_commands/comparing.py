@@ -269,7 +269,14 @@ class Comparison:
             notes.append(result_tables.OWN_LOSS)
         if self._question.keeps_best and not self.effect:
             notes += _choices(table)
-        return notes + table.edges()
+        edges = table.edges()
+        is_explained = self._question.keeps_best or self.effect
+        if edges and self._question.is_tuned_by_cost and not is_explained:
+            cost = costs.headers(table.runs)[self._question.cost]
+            notes.append(
+                f"The best rate is the one with the fewest {cost} to the target."
+            )
+        return notes + edges
 
 
 def _choices(table: Standings) -> list[str]:

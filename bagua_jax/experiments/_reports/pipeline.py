@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
@@ -137,7 +137,9 @@ class Pipeline:
         """The ``seeds`` of each setting, and how many ``reached`` and ``diverged``."""
         runs = self.runs
         flags = runs[["diverged"]].assign(seeds=1, reached=runs["arrival"].notna())
-        return flags.groupby(runs["setting"], sort=False).sum().loc[[*self.settings]]
+        return cast(
+            "pandas.DataFrame", flags.groupby(runs["setting"], sort=False).sum()
+        )
 
     def points(self, column: str) -> "pandas.DataFrame":
         """Average a number of :attr:`runs` over the seeds of each setting.

@@ -97,12 +97,13 @@ def _with_values(
 
 
 def _is_off(grid: Grid, name: str, field: str) -> bool:
-    """Return whether an argument has a neutral default, as one local step is."""
-    section, _, argument = field.partition(".")
-    if section != ALGORITHM or (value := grid.value(name, field)) not in (0, 1):
+    """Return whether the field is ``local_steps``, at a default of 1."""
+    if field != "algorithm.local_steps" or grid.value(name, field) != 1:
         return False
     try:
-        return catalog.parameters(grid.as_given(name, _NAME))[argument].default == value
+        return (
+            catalog.parameters(grid.as_given(name, _NAME))["local_steps"].default == 1
+        )
     except (ConfigError, KeyError):  # a user's code may be gone
         return False
 

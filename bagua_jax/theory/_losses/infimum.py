@@ -16,6 +16,7 @@ from bagua_jax.theory._losses.traced import Columns, TracedLoss
 _NEWTON_STEPS = 200
 _HALVINGS = 100  # of all line searches together; a kink soon uses them up
 _PRODUCTS = 2_000  # with the Hessian, for one step
+_ALL_PRODUCTS = 10_000  # a run must not wait for hours for one more metric
 
 _Product = Callable[[np.ndarray], np.ndarray]
 
@@ -57,6 +58,8 @@ def search(loss: TracedLoss, data: Columns, x: np.ndarray) -> float | None:
         slack = rounding * max(abs(first), abs(value))
         if abs(gain) <= slack:
             return value - gain / 2
+        if hessian.products > _ALL_PRODUCTS:
+            return None
         while not evaluate(x - step)[0] <= value - gradient @ step / 4 + slack:
             step = step / 2
             halvings += 1
@@ -71,6 +74,7 @@ class _Hessian:
     """Solves for Newton's steps, in units that do not depend on a feature's scale."""
 
     def __init__(self, d: int, noise: float):
+        self.products = 0
         self._units = np.ones(d)
         self._noise = noise
         self._draw = functools.partial(np.random.default_rng(0).standard_normal, d)
@@ -80,6 +84,7 @@ class _Hessian:
         from scipy.sparse.linalg import LinearOperator, cg
 
         def scaled(vector):
+            self.products += 1
             image = self._units * np.asarray(product(self._units * vector))
             if not vector @ image >= -100 * self._noise * (vector @ vector):
                 raise _NotConvexError

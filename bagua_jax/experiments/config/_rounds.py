@@ -48,7 +48,7 @@ def in_steps(run: Run, steps: float) -> Run:
     if not run.rounds or run.steps == run.rounds * steps:
         return run
 
-    def converted(rounds: int) -> int:
+    def converted(rounds: float) -> int:
         return rounds if isinstance(rounds, Default) else max(1, round(rounds * steps))
 
     return dataclasses.replace(

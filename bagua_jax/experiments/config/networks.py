@@ -46,9 +46,8 @@ def network_of(
     """
     if not _is_preset(name) and not Path(name).is_file():
         what = "network (and no file of this name)"
-        if _UNCLEAR_AMOUNT.fullmatch(
-            name
-        ):  # a similar preset may be 1,000 times as fast
+        # A similar preset may be 1,000 times as fast, unless it completes the unit.
+        if _UNCLEAR_AMOUNT.fullmatch(name) and f"{name}it" not in network.PRESETS:
             raise ConfigError(
                 f"{flag}: unknown {what} {quote(name)}. Write {_rates.FORMS}. The unit "
                 "may also be MB/s, and decimals follow a point, as in 2.5gbit."

@@ -155,9 +155,12 @@ def test_a_tutorial_prints_its_documented_output(name, tmp_path):
         printed += ran.stdout
     said = "".join(blocks(f"tutorials/{name}.md", "text"))
     number = r"\d+(?:\.\d+)?"
+    words_of = functools.partial(re.sub, number, "N")
+    # Not by their numbers, whose last digit depends on the processor.
+    lines = [sorted(text.splitlines(), key=words_of) for text in (printed, said)]
     (words, found), (expected, numbers) = (
-        (re.sub(number, "N", text), [float(x) for x in re.findall(number, text)])
-        for text in ("\n".join(sorted(t.splitlines())) for t in (printed, said))
+        (words_of(text), [float(x) for x in re.findall(number, text)])
+        for text in map("\n".join, lines)
     )
     assert words == expected
     np.testing.assert_allclose(found, numbers, rtol=0.05)

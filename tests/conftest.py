@@ -52,9 +52,11 @@ settings.load_profile("any machine")
 
 # Users' modules, which register their methods when they are imported.
 collect_ignore = [
+    "experiments/late_methods.py",
     "experiments/own_federated.py",
     "experiments/own_methods.py",
     "experiments/phased_methods.py",
+    "experiments/recording_methods.py",
 ]
 collect_ignore += ["cluster"]  # needs root and SLURM: make test-cluster
 

@@ -24,6 +24,7 @@ HALF = compressors.topk(0.5)
 TAUGHT = {
     "ef21_bc": {"up": HALF, "down": HALF},
     "sarah": {"period": 3},
+    "lag": {"xi": 0.01},
     "rare_mean": {"compressor": compressors.minmax_uint8(), "local_steps": 2},
     "motef": {"learning_rate": 0.05, "compressor": HALF, "gamma": 0.5, "lam": 0.5},
     "fednova": {"local_steps": 2},

@@ -6,7 +6,7 @@ takes, as ``states.py`` does. Of the two parameters, one is bfloat16.
 
 import pickle
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Any
 
@@ -60,14 +60,14 @@ def door(algorithm: Any, placement: str) -> tuple[Any, Callable, Callable]:
     return first, exchanging, lambda state: state["params"]
 
 
-def record(file: Path) -> None:
+def record(file: Path, without: Container[str] = ()) -> None:
     """Record the imported version, if it has the two functions."""
     import states
 
     if not hasattr(bagua_jax, "local_training"):
         return
     found = {}
-    for row in states.rows():
+    for row in states.rows(without):
         if row.placement not in ("gradient", "weight"):
             continue
         try:

@@ -14,6 +14,9 @@ algorithms with their runs, ``places.tar.xz`` runs on devices and in several pro
 ``copies.tar.xz`` the copies of an elastic program's state, and ``pages/`` the programs
 that it showed to users. The dependencies of that version must be installed, or on
 ``PYTHONPATH``.
+
+With ``--new`` instead of a commit, the folder ``new`` gets the states of this
+checkout's algorithms that the last release lacks.
 """
 
 import ast
@@ -35,7 +38,7 @@ import sys
 import tempfile
 import types
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
@@ -282,6 +285,24 @@ def importing(*folders: Path) -> dict[str, str]:
     return os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
 
 
+def record_states(folder: Path, without: Container[str] = ()) -> None:
+    """Record the states of the imported version's algorithms, but for some names."""
+    states = importlib.import_module("states")
+    states.record(folder / "states.msgpack.xz", without)
+    states.record_narrow(folder / "bfloat16.msgpack.xz", without)
+    for module in map(importlib.import_module, ("structures", "doors")):
+        module.record(folder / module.FILE, without)
+
+
+def record_new() -> None:
+    """Record the algorithms that the last release lacks."""
+    sys.path.append(str(HERE.parent))
+    last = HERE / importlib.import_module("releases").LAST_RELEASE
+    released = importlib.import_module("states").read(last / "states.msgpack.xz")
+    record_states(HERE / "new", without=released)
+    print(f"Recorded in {HERE / 'new'}")
+
+
 def main(commit: str) -> None:
     """Record a commit of this repository in a folder with its short name."""
     folder = HERE / commit
@@ -303,12 +324,9 @@ if __name__ == "__main__":
         (folder / tuples.FILE).write_text(tuples.text(recorded["modules"]), "utf-8")
         (folder / "exports.txt").write_text(exports(), "utf-8")
         (folder / "objects.pickle").write_bytes(pickle.dumps(objects()))
-        importlib.import_module("states").record(folder / "states.msgpack.xz")
-        importlib.import_module("states").record_narrow(folder / "bfloat16.msgpack.xz")
-        for module in map(
-            importlib.import_module, ("structures", "doors", "folder_names")
-        ):
-            module.record(folder / module.FILE)
+        record_states(folder)
+        folder_names = importlib.import_module("folder_names")
+        folder_names.record(folder / folder_names.FILE)
         importlib.import_module("stored_runs").record(folder)
         importlib.import_module("stored_runs").record_defaults(folder)
         # In a new process, because commands make their devices before JAX starts.
@@ -319,5 +337,7 @@ if __name__ == "__main__":
         script = Path(__file__).with_name("elastic_copies.py")
         program = [sys.executable, script, folder / "copies.tar.xz"]
         subprocess.run([*launch, "--elastic", "2:2", "--", *program], check=True)
+    elif sys.argv[1] == "--new":
+        record_new()
     else:
         main(sys.argv[1])

@@ -7,6 +7,7 @@
 import json
 import lzma
 import sys
+from collections.abc import Container
 from pathlib import Path
 from typing import Any
 
@@ -58,12 +59,12 @@ def sent(tx: Any, is_own: bool, dtype: str) -> float:
     return wire.intended(traced.lower(lowering_platforms=("cuda",))).bytes_per_worker
 
 
-def record(file: Path) -> None:
+def record(file: Path, without: Container[str] = ()) -> None:
     """Record every algorithm of the version that is imported."""
     import states
 
     found = {}
-    for row in states.rows():
+    for row in states.rows(without):
         found[row.algorithm] = {"options": repr(states.options_of(row))}
         for dtype in DTYPES:
             args = row.chain("workers"), row.own_params, dtype

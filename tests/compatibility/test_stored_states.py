@@ -15,6 +15,7 @@ from releases import LAST_RELEASE as LAST
 
 from bagua_jax import saving
 from bagua_jax._internal.old_versions import added_fields
+from bagua_jax.algorithms import REGISTRY
 from bagua_jax.testing import algorithms as checks
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*the state has no field residual")
@@ -69,6 +70,14 @@ def test_training_from_an_upgraded_state_matches_the_old_version(name):
 @pytest.mark.parametrize("name", STORED[LAST], ids=f"{LAST}-{{}}".format)
 def test_training_from_a_state_of_the_last_release_matches_that_release(name):
     assert_continues_as_it_did(name, LAST)
+
+
+@pytest.mark.release
+def test_every_new_algorithm_has_a_recorded_state_and_continues_from_it():
+    new = REGISTRY.keys() - STORED[LAST].keys()
+    assert new <= STORED["new"].keys(), "run python tests/compatibility/record.py --new"
+    for name in sorted(new):
+        assert_continues_as_it_did(name, "new")
 
 
 def assert_continues_as_it_did(name: str, version: str) -> None:

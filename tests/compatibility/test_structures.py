@@ -15,7 +15,7 @@ import optax
 import pytest
 from compatibility import states, structures
 
-from bagua_jax import saving
+from bagua_jax import __version__, saving
 from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.algorithms import REGISTRY
 
@@ -28,7 +28,7 @@ FOLDER = Path(__file__).parent
 VERSIONS = {
     file.parent.name: json.loads(file.read_text("utf-8"))["version"]
     for file in FOLDER.glob("*/names.json")
-}
+} | {"new": __version__}
 RECORDS = {x: structures.read(FOLDER / x / structures.FILE) for x in VERSIONS}
 
 OTHER_STATES = {"0.1.0": states.CHANGED}

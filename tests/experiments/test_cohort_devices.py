@@ -95,10 +95,10 @@ def test_large_leaves_are_divided_among_the_devices(lab, plain, monkeypatch, nam
     monkeypatch.setattr(run_devices, "_cores", lambda: 2)
     finish, shapes = epochs.Epochs._finish, set()
 
-    def watched(self, servers, handovers, step):
+    def watched(self, servers, handovers, *rest):
         shapes.add(handovers.state.params.addressable_data(0).shape)
         assert handovers.updates is None
-        return finish(self, servers, handovers, step)
+        return finish(self, servers, handovers, *rest)
 
     monkeypatch.setattr(epochs.Epochs, "_finish", watched)
     run(lab, "devices", config(name, EPOCHS))

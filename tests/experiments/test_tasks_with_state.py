@@ -164,6 +164,25 @@ def test_another_processor_excuses_only_rounding(start, monkeypatch, processor, 
     assert has_started_again()
 
 
+@pytest.mark.parametrize("threads, factor", [("1", 1 + 2e-7), ("2", 1.001)])
+def test_another_thread_limit_excuses_only_rounding(
+    start, monkeypatch, threads, factor
+):
+    """A sweep's processes get one thread, and their parent judges with all."""
+
+    def train(threads, factor):
+        monkeypatch.setenv("OMP_NUM_THREADS", threads)
+        start().X *= factor
+        results("study:plain")
+
+    train("1", 1)
+    with pytest.warns(UserWarning, match="rounds its data differently"):
+        train("2", 1 + 2e-7)
+    assert not has_started_again()
+    train(threads, factor)
+    assert has_started_again()
+
+
 def test_the_frame_has_the_plan_of_the_config(start):
     method = "compressed_mean(compressor=qsgd(7))"
     runs = experiments.run(SMALL, task=start().plain, algorithms=[method])

@@ -30,6 +30,13 @@ def processor() -> str:
     return f"{name}, {cores} cores"
 
 
+def thread_limits() -> str:
+    """Return the variables that limit the threads of BLAS, and so change its sums."""
+    names = "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"
+    limits = [f"{name}={os.environ[name]}" for name in names if name in os.environ]
+    return " ".join(limits) or "none"
+
+
 def environment() -> dict[str, Any]:
     """Collect everything besides the config that can influence results."""
     import jax
@@ -40,6 +47,7 @@ def environment() -> dict[str, Any]:
         "versions": _package_versions(),
         "system": platform.platform(),
         "processor": processor(),
+        "thread_limits": thread_limits(),
         "devices": [device.device_kind for device in jax.devices()],
         "git_commit": _git_commit(),
     }

@@ -183,6 +183,13 @@ def test_a_loss_has_every_metric_that_it_has_in_libsvm(tmp_path, kind, name, pen
     assert {key: found.get(key) for key in due} == approx(due, rel=1e-9)
 
 
+def test_the_search_for_the_least_loss_ends_at_its_limit_of_products(monkeypatch):
+    monkeypatch.setattr("bagua_jax.theory._losses.infimum._ALL_PRODUCTS", 0)
+    task = _from_loss.task_of(theory.from_loss(squares, np.ones(2), (A * [1, 0], Y)))
+    with pytest.warns(UserWarning, match="record no distance and no gap"):
+        task.data(0, 4)
+
+
 @pytest.mark.release_except("saddle")
 @pytest.mark.parametrize("name", ["saddle", "kink", "unbounded"])
 def test_without_a_least_loss_there_is_no_gap(name):

@@ -377,9 +377,9 @@ the optimizer included:
 - **Memory** is the temporary memory on CPUs, in copies of the parameters, if the state is donated
   (60 MiB in six buckets, {workers} workers). To see what fits on a GPU, use [`what-if`](choose.md#memory).
 - **Compile time** for 300 leaves, relative to `optax.adam` after `lax.pmean`; **flat** is the
-  same with `bagua_jax.flattened` (XLA for CPUs, AMD EPYC, 2 cores).
+  same with `bagua_jax.flattened`.
 
-`compressed_sgd`, `ef_sgd` and the `fed` rows were measured with jax 0.10.2. The others' version was not recorded.
+Memory and compile time are those of XLA for CPUs (Intel Xeon at 2 GHz, 2 busy cores, jax 0.12.1).
 
 | algorithm | MB sent | share | messages | growth | memory | compile time | flat |
 |---|---:|---:|---:|---:|---:|---:|---:|
@@ -417,7 +417,8 @@ to take longer than that of the exact mean for {slower}. Codecs and compute are 
 
 On CPUs, algorithms process two buckets at a time, so a larger model or a smaller `bucket_bytes` needs
 proportionally less temporary memory. `diloco`, `edit`, `eager_diloco` and `async_model_average`
-are exceptions: XLA joins all leaves of their exact mean into one message. Algorithms that gather
+are exceptions: XLA joins all leaves of their exact mean into one message.
+Smaller buckets do not help `scaffnew`, `slowmo` or `one_bit_lamb` either. Algorithms that gather
 also keep the payloads of two buckets from all workers. GPUs exchange
 [many buckets at once](gpu_traffic.md#how-programs-stay-small), in the order that XLA chooses.
 

@@ -39,7 +39,9 @@ def assert_the_first_names_lead_to_their_source(site: Path) -> None:
     """Sphinx does not warn of a name that it cannot link."""
     table = (site / "docs/api.html").read_text("utf-8").split("<table")[1]
     links = re.findall(r'href="(api/[\w.]+)#([\w.]+)"', table)
-    assert len(links) == 25
+    source = (Path(__file__).parents[1] / "docs/api.md").read_text("utf-8")
+    names = re.findall(r"\{(?:func|class)\}`", source.partition("\n## ")[0])
+    assert len(links) == len(names) > 0
     for page, name in links:
         html = (site / "docs" / page).read_text("utf-8")
         signature = html.rpartition(f'id="{name}"')[2].partition("</dt>")[0]

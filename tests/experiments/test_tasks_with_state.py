@@ -183,6 +183,33 @@ def test_another_thread_limit_excuses_only_rounding(
     assert has_started_again()
 
 
+ROUNDED_AND_SCALED = """
+X *= float(os.environ["SCALE"])
+if "OMP_NUM_THREADS" not in os.environ:
+    X[-1] = np.nextafter(X[-1], 16)
+"""
+
+
+@pytest.mark.release_except("edited")
+@pytest.mark.parametrize("scale", [1, 1 + 2e-7], ids=["unchanged", "edited"])
+def test_a_sweep_in_processes_warns_of_an_edit_that_looks_like_rounding(
+    start, lab, monkeypatch, scale
+):
+    Path("study.py").write_text(STUDY + ROUNDED_AND_SCALED)
+    sweep = "sweep", lab.config(**SMALL, task="study:plain"), "--grid", "seed=0"
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")  # as in a process of the launcher
+    monkeypatch.setenv("SCALE", "1")
+    start()
+    assert lab.main(*sweep)[0] == 0
+    monkeypatch.delenv("OMP_NUM_THREADS")
+    monkeypatch.setenv("SCALE", str(scale))
+    start()
+    status, out, err = lab.main(*sweep, "--launcher", "processes", "-n", "1")
+    assert status == 0
+    assert not has_started_again()
+    assert ("a run is kept although" in " ".join(out.split()) + err) == (scale != 1)
+
+
 def test_the_frame_has_the_plan_of_the_config(start):
     method = "compressed_mean(compressor=qsgd(7))"
     runs = experiments.run(SMALL, task=start().plain, algorithms=[method])

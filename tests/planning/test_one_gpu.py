@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import _files, catalog
-from bagua_jax.experiments.runs import _federated
+from bagua_jax.experiments.config import _files
+from bagua_jax.experiments.runs import _clock, _federated
 from bagua_jax.experiments.runs._federated import at_once, epochs
 from bagua_jax.experiments.runs._federated import round as rounds
 from bagua_jax.experiments.runs._training import (
@@ -90,7 +90,7 @@ def test_a_shipped_run_compiles(h100s, monkeypatch, tmp_path, name, k):
         where="simulate",
         claims=(),
     )
-    (run,) = catalog.resolve(config)
+    (run,) = _clock.resolve(config)
     with float64.if_asked(run):
         programs = [
             compile_for_one_gpu(step, to_machine_code=name in ("demo", "digits"))

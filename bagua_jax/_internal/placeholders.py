@@ -10,13 +10,26 @@ from typing import Any
 import jax
 import numpy as np
 
+_MAX_WIDTH = 256
 
-def emptied(tree: Any) -> Any:
-    """Give the placeholders in a tree of arrays or shapes their empty shapes."""
+
+def emptied(tree: Any, width: int = 2) -> Any:
+    """Give the placeholders in a tree of arrays or shapes their empty shapes.
+
+    These are [0, ``width``], unless the other leaves of a state show another width.
+    """
     is_state = lambda x: hasattr(type(x), "_emptied")  # noqa: E731
     return jax.tree.map(
-        lambda x: x._emptied() if is_state(x) else x, tree, is_leaf=is_state
+        lambda x: x._emptied(width) if is_state(x) else x, tree, is_leaf=is_state
     )
+
+
+def for_each_width(tree: Any) -> list[Any]:
+    """List the emptied trees that are possible if a state does not show its width."""
+    narrow, wide = (jax.tree.leaves(emptied(tree, width)) for width in (1, 2))
+    if [*map(np.shape, narrow)] == [*map(np.shape, wide)]:
+        return []
+    return [emptied(tree, width) for width in range(1, _MAX_WIDTH + 1)]
 
 
 def marks(tree: Any) -> list[bool]:

@@ -29,7 +29,6 @@ __all__ = ["PowerSGDState", "powersgd"]
 
 _MIN_UNBATCHED_SIZE = 2**18  # elements; smaller matrices are multiplied in batches
 _MIN_SIZE_TO_WARN = 64  # in elements; no warning if a smaller model stays uncompressed
-_RANK = 2
 _NO_BASIS = (1, 1)  # the shape of a placeholder; a single column is never compressed
 
 
@@ -53,10 +52,10 @@ class PowerSGDState(NamedTuple):
         )
         return PowerSGDState(count, basis, mean_or_zeros(self.error, workers))
 
-    def _emptied(self) -> "PowerSGDState":
+    def _emptied(self, width: int) -> "PowerSGDState":
         """Give placeholders the shape [0, rank], by which stored runs are known."""
         shapes = {q.shape[-2:] for q in jax.tree.leaves(self.basis)} - {_NO_BASIS}
-        rank = shapes.pop()[-1] if shapes else _RANK
+        rank = shapes.pop()[-1] if shapes else width
 
         def empty(q):
             if q.shape[-2:] != _NO_BASIS:
@@ -71,7 +70,7 @@ class PowerSGDState(NamedTuple):
 def powersgd(
     *,
     axis_name: AxisName,
-    rank: int = _RANK,
+    rank: int = 2,
     warmup_steps: int = 0,
     min_compression: float = 2.0,
     seed: int = 0,

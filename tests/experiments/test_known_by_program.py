@@ -17,7 +17,7 @@ import optax
 import pytest
 from flax import linen as nn
 
-from bagua_jax import experiments, theory
+from bagua_jax import algorithms, experiments, theory
 from bagua_jax._internal.jaxprs import digests
 from bagua_jax._internal.system import opened, stopping
 from bagua_jax.entries import algorithm
@@ -268,6 +268,36 @@ def test_an_upgrade_keeps_the_run_of_a_cell_and_the_next_edit_shows(session):
     with pytest.warns(UserWarning, match="another version of optax"):
         assert session.train(session.study.make(1.0)) == (1, [])
     assert session.train(session.study.make(2.0)) == (2, [1, 2])
+
+
+@pytest.mark.parametrize("rank", [pytest.param(4, marks=pytest.mark.quick), 1, 256])
+@pytest.mark.filterwarnings("ignore:powersgd. nothing is compressed")
+def test_an_upgrade_keeps_a_cells_run_with_the_empty_placeholders_of_0_12(
+    session, monkeypatch, rank
+):
+    """Their shape had the rank, which neither today's state nor this config shows."""
+    empty = True
+
+    @algorithm("gradient")
+    def own(*, axis_name):
+        tx = algorithms.powersgd(axis_name=axis_name, rank=rank)
+
+        def init(params):
+            state = tx.init(params)
+            return state._replace(basis=jnp.zeros((0, rank))) if empty else state
+
+        return optax.GradientTransformation(init, tx.update)
+
+    def train(width=1):
+        return session.train(session.study.make(1.0, width=width), algorithms=[own])
+
+    assert train() == (1, [1, 2])
+    empty = False
+    session.upgrade()
+    with pytest.warns(UserWarning, match="another version of optax"):
+        assert train() == (1, [])
+    monkeypatch.setattr(optax, "__version__", "100")
+    assert train(width=2) == (1, [1, 2])  # other shapes still show an edit
 
 
 def test_a_run_of_version_0_10_is_kept_and_then_known_by_its_program(session):

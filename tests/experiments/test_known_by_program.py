@@ -300,6 +300,16 @@ def test_an_upgrade_keeps_a_cells_run_with_the_empty_placeholders_of_0_12(
     assert train(width=2) == (1, [1, 2])  # other shapes still show an edit
 
 
+def test_a_stored_trace_has_only_the_fields_that_version_0_12_accepts(session):
+    session.train()
+    document = json.loads((session.run.run.folder / "sources.json").read_text())
+    (trace,) = document["traces"]
+    assert {*trace} == {
+        *("task", "method", "data", "setting", "inputs", "state", "outline", "opaque"),
+        *("versions", "devices", "is_sampled", "turn", "arguments", "variables"),
+    }
+
+
 def test_a_run_of_version_0_10_is_kept_and_then_known_by_its_program(session):
     session.train()
     run = session.run.run

@@ -429,7 +429,7 @@ MUTATIONS = {
     ),
     "no client misses a round": Mutation(
         "the downlink leaves out the messages that a client missed",
-        "bagua_jax/experiments/runs/_federated/costs.py",
+        "bagua_jax/experiments/runs/_accounting/server.py",
         "cohorts.catching_up(roles.run, sent, sum(whole.values()))",
         "sent",
         "tests/experiments/test_runner_oracle.py -k 'default and FedAvgM'",

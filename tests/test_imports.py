@@ -355,7 +355,7 @@ INTERNALS = {
         "wire._timetable",
         "wire.hlo",
         "planning.schedule",
-        "experiments.runs._training.counting",
+        "experiments.runs._accounting.counting",
     },
     r"(jax\._src|jaxlib).*": {
         "_internal.jaxprs.forms",

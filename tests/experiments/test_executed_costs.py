@@ -18,7 +18,8 @@ from bagua_jax.experiments._costs import search
 from bagua_jax.experiments._reports import clock, page, traffic
 from bagua_jax.experiments._reports.curves import cumulative
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._training import links, summary
+from bagua_jax.experiments.runs._accounting import links
+from bagua_jax.experiments.runs._training import summary
 
 STEPS = 123  # which ends inside of a round
 COLLECTIVES = "psum pmean pmax pmin psum_scatter all_gather all_to_all ppermute".split()

@@ -16,7 +16,7 @@ from bagua_jax.experiments import cli, tasks
 from bagua_jax.experiments._commands import from_python
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config.messages import ConfigError, Diverged, RunError
-from bagua_jax.experiments.runs._training import counting
+from bagua_jax.experiments.runs._accounting import counting
 
 SMALL = {
     "task": "quadratic",

@@ -12,7 +12,7 @@ from bagua_jax.algorithms import gradients
 from bagua_jax.entries import Entry
 from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._training.links import link_facts, work_facts
+from bagua_jax.experiments.runs._accounting.links import link_facts, work_facts
 
 D = 5000
 DENSE, TOP = 4 * D, compressors.topk(0.01)

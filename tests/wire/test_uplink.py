@@ -11,7 +11,7 @@ from bagua_jax import Workers, branches, compressors, primitives, topologies, tr
 from bagua_jax import algorithms as alg
 from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._training.links import link_facts
+from bagua_jax.experiments.runs._accounting.links import link_facts
 from bagua_jax.primitives import _two_workers
 from bagua_jax.wire._links import Links, Taken, count_links
 

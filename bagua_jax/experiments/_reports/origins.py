@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from bagua_jax.experiments._reports import costs, traffic
-from bagua_jax.experiments.runs import _origins
+from bagua_jax.experiments.runs._accounting import _origins
 from bagua_jax.experiments.runs.finished import Finished
 
 _TIMES = "predicted", *costs.PACES

@@ -53,10 +53,11 @@ from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments.config import _server
 from bagua_jax.experiments.config._plans import chosen_plan
 from bagua_jax.experiments.config.names import is_own
-from bagua_jax.experiments.runs import _origins, _series, _timetable
+from bagua_jax.experiments.runs import _series
+from bagua_jax.experiments.runs._accounting import _origins, _timetable
+from bagua_jax.experiments.runs._accounting.links import in_words
 from bagua_jax.experiments.runs._files import origin
 from bagua_jax.experiments.runs._training import sameness
-from bagua_jax.experiments.runs._training.links import in_words
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 _Seconds = dict[str, dict[str, float]]

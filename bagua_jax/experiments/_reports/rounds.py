@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from bagua_jax.experiments.config import names
-from bagua_jax.experiments.runs import _timetable
+from bagua_jax.experiments.runs._accounting import _timetable
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 

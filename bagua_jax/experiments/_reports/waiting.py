@@ -10,7 +10,7 @@ import numpy as np
 
 from bagua_jax import wire
 from bagua_jax.experiments.config import Run
-from bagua_jax.experiments.runs import _timetable
+from bagua_jax.experiments.runs._accounting import _timetable
 from bagua_jax.wire.base import PAIRWISE
 
 

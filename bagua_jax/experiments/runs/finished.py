@@ -12,13 +12,8 @@ from bagua_jax._internal.system import extras, local_folders
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run, _keywords
 from bagua_jax.experiments.config.messages import RunError, unknown
-from bagua_jax.experiments.runs import (
-    _fields,
-    _origins,
-    _series,
-    _timetable,
-    _undefined,
-)
+from bagua_jax.experiments.runs import _fields, _series, _undefined
+from bagua_jax.experiments.runs._accounting import _origins, _timetable
 from bagua_jax.experiments.runs._files import (
     corrections,
     format_1,

@@ -11,9 +11,9 @@ import numpy as np
 from bagua_jax.experiments.config import ConfigError, Run, _building, catalog
 from bagua_jax.experiments.config._pacing import is_schedule
 from bagua_jax.experiments.config._timeline import Timeline
+from bagua_jax.experiments.runs._accounting import links
 from bagua_jax.experiments.runs._clock import limits
 from bagua_jax.experiments.runs._clock.speeds import Speeds, on_link
-from bagua_jax.experiments.runs._training import links
 from bagua_jax.experiments.runs._training.needs import AXIS, model_shapes
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.topologies import Topology

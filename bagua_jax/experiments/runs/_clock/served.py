@@ -19,10 +19,10 @@ from bagua_jax.experiments.config import (
 )
 from bagua_jax.experiments.config._timeline import Timeline
 from bagua_jax.experiments.config._waiting import Buffer
+from bagua_jax.experiments.runs._accounting import server
+from bagua_jax.experiments.runs._accounting.links import link_facts
 from bagua_jax.experiments.runs._clock import limits
 from bagua_jax.experiments.runs._clock.speeds import Speeds, on_link
-from bagua_jax.experiments.runs._federated import costs
-from bagua_jax.experiments.runs._training.links import link_facts
 from bagua_jax.experiments.runs._training.needs import model_shapes
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks.data import generator
@@ -84,7 +84,7 @@ def _travel(run: Run, task: Task) -> int:
                 f"link: all jobs of a server need the same bytes, and {run.label} "
                 "sends others in its warm-up. Write warmup_steps: 0, or remove link."
             )
-    parts = costs.before_training(run, task)
+    parts = server.before_training(run, task)
     return sum(
         on_link(run, sum(parts[link].values()) if link in parts else None)
         for link in ("uplink", "downlink")

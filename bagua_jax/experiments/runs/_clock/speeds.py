@@ -16,7 +16,7 @@ from bagua_jax.experiments.config import (
 )
 from bagua_jax.experiments.config._durations import duration
 from bagua_jax.experiments.config.networks import network_of
-from bagua_jax.experiments.runs._training.links import work_facts
+from bagua_jax.experiments.runs._accounting.links import work_facts
 from bagua_jax.experiments.runs._training.needs import model_shapes
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks.data import generator

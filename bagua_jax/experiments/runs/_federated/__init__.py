@@ -5,7 +5,6 @@ step, which knows only the round's cohort. Shapes use n for the clients, and m f
 of a cohort. The rest of the runner uses only the names below.
 """
 
-from bagua_jax.experiments.runs._federated import costs
 from bagua_jax.experiments.runs._federated.checks import (
     check,
     describe,
@@ -21,7 +20,6 @@ from bagua_jax.experiments.runs._federated.tracing import one_round, treatment
 __all__ = [
     "Population",
     "check",
-    "costs",
     "describe",
     "doubts",
     "one_round",

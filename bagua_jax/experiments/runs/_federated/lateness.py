@@ -9,7 +9,7 @@ from bagua_jax._internal.jaxprs import offsets
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds import fusion
 from bagua_jax.experiments.config import ConfigError, _building, names
-from bagua_jax.experiments.runs._federated import costs, fields
+from bagua_jax.experiments.runs._federated import fields, moved
 from bagua_jax.experiments.runs._federated.parts import Tree, row
 from bagua_jax.experiments.runs._federated.roles import Role, Roles, split
 from bagua_jax.experiments.runs._training import gradients, stepping
@@ -33,7 +33,7 @@ def _obstacle(roles: Roles, task: Task, source: stepping.Source) -> str:
             "16-bit parameters would round the model of a late client. Use float32 "
             "parameters with compute: bfloat16."
         )
-    if read := costs._moved_fields(roles, task).down:
+    if read := moved.moved_fields(roles, task).down:
         return (
             f"the clients of {run.algorithm.name} read the server's {', '.join(read)}, "
             "and late ones would see its future."
@@ -89,7 +89,7 @@ def _of_own_method(roles: Roles, task: Task, needs: Needs) -> str:
     trace = jax.make_jaxpr(step, axis_env=[(AXIS, run.taking)])
     with fusion.unordered_buckets(), extra_args.starts_from_init(True):
         traced = trace(split(run, task, roles.shapes)[1], params, params)
-    copies = costs._copies_of_params(roles, task)
+    copies = moved.copies_of_params(roles, task)
     count = len(jax.tree.leaves(params))
     shifts = [float(x.path in copies) for x in leaves] + [1.0] * count + [0.0] * count
     sent, kept = offsets.follow(traced, AXIS, shifts)

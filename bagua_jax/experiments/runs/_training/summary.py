@@ -11,17 +11,19 @@ from bagua_jax import processes
 from bagua_jax.experiments._data.feed import Feed
 from bagua_jax.experiments.config import Run, _building, _server
 from bagua_jax.experiments.runs import _series
-from bagua_jax.experiments.runs._clock import accounts
-from bagua_jax.experiments.runs._federated import Population, costs
+from bagua_jax.experiments.runs._accounting import clock as accounts
+from bagua_jax.experiments.runs._accounting import executed, recorded
+from bagua_jax.experiments.runs._accounting import server as costs
+from bagua_jax.experiments.runs._accounting.counting import host_text, wire_facts
+from bagua_jax.experiments.runs._accounting.links import link_facts, work_facts
+from bagua_jax.experiments.runs._federated import Population
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
     TIMING,
 )
 from bagua_jax.experiments.runs._files.integrity import Journal, Mark
 from bagua_jax.experiments.runs._processes import machine
-from bagua_jax.experiments.runs._training import ancestry, executed, recorded
-from bagua_jax.experiments.runs._training.counting import host_text, wire_facts
-from bagua_jax.experiments.runs._training.links import link_facts, work_facts
+from bagua_jax.experiments.runs._training import ancestry
 from bagua_jax.experiments.runs._training.needs import model_shapes
 from bagua_jax.experiments.runs._training.program import Program
 from bagua_jax.experiments.runs._training.reports import OF_METHOD

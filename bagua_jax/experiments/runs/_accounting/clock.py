@@ -6,7 +6,7 @@ import numpy as np
 
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config._timeline import SECONDS
-from bagua_jax.experiments.runs import _origins, _timetable
+from bagua_jax.experiments.runs._accounting import _origins, _timetable
 
 NAMES = (
     SECONDS,

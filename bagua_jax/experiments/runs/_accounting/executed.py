@@ -7,8 +7,7 @@ import numpy as np
 
 from bagua_jax import wire
 from bagua_jax.experiments.config import Run
-from bagua_jax.experiments.runs import _origins, _timetable
-from bagua_jax.experiments.runs._training import links
+from bagua_jax.experiments.runs._accounting import _origins, _timetable, links
 from bagua_jax.experiments.tasks import Task
 
 

@@ -6,7 +6,8 @@ from typing import Any
 import numpy as np
 
 from bagua_jax.experiments.config import Run
-from bagua_jax.experiments.runs import _origins, _series, _timetable
+from bagua_jax.experiments.runs import _series
+from bagua_jax.experiments.runs._accounting import _origins, _timetable
 from bagua_jax.experiments.runs._training import reports
 
 PART = "recorded by the method"

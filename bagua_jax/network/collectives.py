@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 import numpy as np
 
 from bagua_jax._internal.arguments import require, require_within
-from bagua_jax.network import _nccl
+from bagua_jax.network import _messages, _nccl
 from bagua_jax.network.base import Network
 
 if TYPE_CHECKING:
@@ -202,7 +202,8 @@ def broadcast(
     if network.nccl and at.shape[1] > 1:  # a ring that passes on each byte once
         return _ring_cost(network, at, num_bytes / (at.shape[1] - 1), laps=1)
     source, target = at[:, :-1], at[:, 1:]
-    load = _load_seconds(network, source, target, num_bytes).max(axis=1, initial=0.0)
+    loads = _messages.seconds(network, source, target, num_bytes)
+    load = loads.max(axis=1, initial=0.0)
     return _slowest_cost(network.latency[source, target].sum(axis=1), load)
 
 
@@ -310,46 +311,10 @@ def hierarchical_all_reduce(network: Network, num_bytes: float) -> Cost:
 # --- concurrent messages ----------------------------------------------------------
 
 
-def _load_seconds(
-    network: Network,
-    source: np.ndarray,
-    target: np.ndarray,
-    num_bytes: float,
-    channels: np.ndarray | int = 1,
-) -> np.ndarray:
-    """Return the transfer time of each message if all are sent at the same time.
-
-    Latencies are not included. A message to another node is split over ``channels``
-    devices of a node.
-    """
-    require_within("network", "num_bytes", num_bytes, 0)
-    nodes = network.nodes
-    bandwidth, ports = network.bandwidth[source, target], network.ports
-    cross = nodes[source] != nodes[target]
-    if network.nccl:  # with more ports than GPUs, each GPU uses several
-        cards = max(1.0, ports * network.num_nodes / network.num_devices)
-        outer = cards * np.minimum(bandwidth, network.nccl.port_limit)
-        bandwidth, ports = np.where(cross, outer, bandwidth), ports / cards
-    seconds = num_bytes / bandwidth
-    split = seconds / np.where(cross, channels, 1)
-    load = np.zeros_like(seconds)
-    for end in (source, target):
-        # A device has separate links inside its node and to other nodes.
-        lane = end + network.num_devices * cross
-        node = _sum_by_resource(nodes[end], seconds * cross) / ports
-        load = np.maximum.reduce([load, _sum_by_resource(lane, split), node * cross])
-    return load
-
-
-def _sum_by_resource(resource: np.ndarray, seconds: np.ndarray) -> np.ndarray:
-    """Sum seconds by resource; return the total for each message's resource."""
-    return np.bincount(resource.ravel(), seconds.ravel())[resource]
-
-
 def _concurrent_cost(
     network: Network, source: np.ndarray, target: np.ndarray, num_bytes: float
 ) -> Cost:
-    load = _load_seconds(network, source, target, num_bytes)
+    load = _messages.seconds(network, source, target, num_bytes)
     delay = network.latency[source, target]
     if not network.nccl or load.size == 0:
         return _slowest_cost(delay, load)
@@ -370,7 +335,7 @@ def _ring_loads(network: Network, groups: np.ndarray, num_bytes: float) -> np.nd
     ends = np.minimum(members, np.roll(members, -1, axis=1))
     channels = np.minimum(ends, network.ports)
     following = np.roll(groups, -1, axis=1)
-    return _load_seconds(network, groups, following, num_bytes, channels)
+    return _messages.seconds(network, groups, following, num_bytes, channels)
 
 
 def _route(network: Network, groups: np.ndarray, num_bytes: float) -> _nccl.Route:

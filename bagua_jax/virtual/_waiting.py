@@ -111,12 +111,14 @@ class Exchange:
     """The communication at the end of a synchronous step.
 
     Attributes:
-        time: how long its messages travel.
+        time: how long its messages travel, in all rounds together.
         links: [2, messages] senders and receivers; ``None`` if all wait for all.
+        rounds: how often the links are used, one time after the other.
     """
 
     time: int
     links: np.ndarray | None = None
+    rounds: int = 1
 
 
 def in_step(durations: np.ndarray, exchanges: Iterable[Exchange | None]) -> np.ndarray:
@@ -138,7 +140,9 @@ def in_step(durations: np.ndarray, exchanges: Iterable[Exchange | None]) -> np.n
             clocks[:] = clocks.max() + exchange.time
         elif exchange and exchange.links is not None:
             senders, receivers = exchange.links
-            np.maximum.at(clocks, receivers, clocks[senders] + exchange.time)
+            each = exchange.time // exchange.rounds
+            for _ in range(exchange.rounds):
+                np.maximum.at(clocks, receivers, clocks[senders] + each)
         ends.append(clocks.max())
     return np.array(ends)
 

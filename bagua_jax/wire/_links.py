@@ -116,6 +116,7 @@ class _Message(NamedTuple):
     is_bound: bool = False  # whether a server might send less than ``down``
     place: int = 0  # the id of its equation
     line: str = ""  # where the algorithm sends it
+    pairs: tuple[tuple[int, int], ...] | None = None  # of a permute; a mean has none
 
 
 def count_links(
@@ -176,6 +177,36 @@ def parts_of_links(jaxpr: Any, axis: str, n: int, taken: Taken) -> tuple[Parts, 
         {line: up for line, (up, _) in totals.items() if up},
         {line: down for line, (_, down) in totals.items() if down},
     )
+
+
+@dataclasses.dataclass(frozen=True)
+class Routes:
+    """The bytes of a step, by where they go.
+
+    Attributes:
+        to_server: what each worker gives to means.
+        from_server: what it gets of them.
+        between: what goes directly from a worker to another, by these two.
+    """
+
+    to_server: float
+    from_server: float
+    between: Mapping[tuple[int, int], float]
+
+
+def routes_of(jaxpr: Any, axis: str, n: int, taken: Taken) -> Routes:
+    """Split the bytes of :func:`count_links` into means and messages to neighbours.
+
+    Raises:
+        UnknownError: if the uplink is unknown.
+    """
+    messages = _messages(jaxpr, axis, n, taken)
+    between: dict[tuple[int, int], float] = collections.defaultdict(float)
+    for message in messages:
+        pairs = message.pairs or ()
+        for pair in pairs:
+            between[pair] += message.weight * message.up * n / len(pairs)
+    return Routes(*_totals([m for m in messages if m.pairs is None]), dict(between))
 
 
 def _messages(jaxpr: Any, axis: str, n: int, taken: Taken) -> list[_Message]:
@@ -264,8 +295,9 @@ class _Count(NamedTuple):
             case "gather":
                 return _Message(size, gathered, is_bound=True)
             case "permute":
-                sent = size * sum(a != b for a, b in eqn.params["perm"]) / self.n
-                return _Message(sent, sent)
+                pairs = tuple((a, b) for a, b in eqn.params["perm"] if a != b)
+                sent = size * len(pairs) / self.n
+                return _Message(sent, sent, pairs=pairs)
         raise UnknownError(
             f"there is no rule for {eqn.primitive.name}. Communicate through "
             "bagua_jax.primitives."

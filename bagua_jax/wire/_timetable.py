@@ -97,8 +97,23 @@ def forks(jaxpr: Any, axes: Mapping[str, int]) -> dict[int, Any]:
     return {k: x for k, x in equations.items() if not _costs_the_same(x, axes)}
 
 
+def permutes(jaxpr: Any, axes: Mapping[str, int]) -> list[_Cost]:
+    """Return the collectives of all branches that send from worker to worker."""
+    return [x for x in _costs(forms.Body.of(jaxpr), axes, ()) if x.kind == "permute"]
+
+
+def graph_forks(jaxpr: Any, axes: Mapping[str, int]) -> dict[int, Any]:
+    """Return :func:`forks`, and the equations that choose among graphs."""
+    routes = (x.route for x in permutes(jaxpr, axes))
+    return forks(jaxpr, axes) | {id(eqn): eqn for route in routes for eqn, _ in route}
+
+
 def of_step(
-    jaxpr: Any, axes: Mapping[str, int], steps: int, warmup_steps: int
+    jaxpr: Any,
+    axes: Mapping[str, int],
+    steps: int,
+    warmup_steps: int,
+    equations: Mapping[int, Any] | None = None,
 ) -> Timetable:
     """Follow a traced ``_flow.noted_step`` over the steps of a run.
 
@@ -107,9 +122,10 @@ def of_step(
         axes: the sizes of the workers' axes.
         steps: the steps of the run, with those of its ancestors.
         warmup_steps: as the algorithm states them; counters overrule that.
+        equations: those whose branches tell kinds apart; by default :func:`forks`.
     """
     costs = [x for x in _costs(forms.Body.of(jaxpr), axes, ()) if x.route]
-    equations = forks(jaxpr, axes)
+    equations = equations or forks(jaxpr, axes)
     if all(stated_shares(x) == stated_shares(x, True) for x in equations.values()):
         warmup_steps = 0  # the argument means something else
     length = max(_MIN_STEPS, 2 ** (2 * steps).bit_length())

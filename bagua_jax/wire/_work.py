@@ -30,16 +30,21 @@ def count_gradients(jaxpr: Any, axis: str, taken: _links.Taken) -> tuple[float, 
     return count(forms.Body.of(jaxpr), "batch"), count(forms.Body.of(jaxpr), "full")
 
 
-def count_rounds(jaxpr: Any, axis: str, taken: _links.Taken) -> float:
+def count_rounds(
+    jaxpr: Any, axis: str, taken: _links.Taken, per_mean: int = 1
+) -> float:
     """Count the longest chain of exchanges of which each needs the one before.
 
     A mean is one round, however it is computed, and so is an exchange with neighbours.
-    Independent exchanges, such as those of several buckets, share a round.
+    Independent exchanges, such as those of several buckets, share a round. With
+    ``per_mean=2`` the result counts one-way trips, if means go through a server.
 
     Raises:
         UnknownError: if it is unknown how often an exchange runs.
     """
     idle = _flow.follow(jaxpr, axis).idle
+    # A gather completes the first two kinds.
+    lengths: dict[str | None, int] = {"scatter": 0, "ring": 0, "permute": 1}
 
     def longest(body: forms.Body, outer: str) -> float:
         depths = [0.0]
@@ -53,8 +58,8 @@ def count_rounds(jaxpr: Any, axis: str, taken: _links.Taken) -> float:
                     return inputs
                 if id(eqn) in idle:
                     return [depth] * len(eqn.outvars)
-                if is_collective(eqn, [axis]):  # a gather completes these two kinds
-                    depth += _links.kind_of(eqn, path) not in ("scatter", "ring")
+                if is_collective(eqn, [axis]):
+                    depth += lengths.get(_links.kind_of(eqn, path), per_mean)
                 elif isinstance(form, forms.Call | forms.ShardMap):
                     return run(form.body, inputs, path)
                 elif isinstance(form, forms.While) and only == 0:

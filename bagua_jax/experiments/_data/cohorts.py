@@ -54,8 +54,8 @@ def catching_up(run: Conditions, message: float, model: float) -> float:
         (80.0, 256.0)
     """
     taking, is_cyclic = read(run.participation, run.workers)
-    if isinstance(run, Run) and run._buffer and run.is_sampled:
-        return max(message, model)  # every job gets the model
+    if isinstance(run, Run) and run._has_late_clients:
+        return max(message, model)  # jobs begin at any time, each with the model
     if not 0 < message < model or taking == run.workers:
         return message
     if is_cyclic:  # the gap is one of the two whole numbers around its mean

@@ -26,6 +26,15 @@ def require_short(run: Run, count: float, unit: str) -> None:
     )
 
 
+def require_short_round(run: Run, steps: int) -> None:
+    """Refuse a run that needs too many steps before its first update."""
+    if steps > MAX_STEPS:
+        raise ConfigError(
+            f"algorithms.{run.label}: a round has {steps:,} steps to simulate, and a "
+            f"clock simulates at most {MAX_STEPS:,}. Use fewer local steps."
+        )
+
+
 def require_in_time(run: Run, first_update: float) -> None:
     """Refuse a run that ends before its first update."""
     if first_update > end_of(run):

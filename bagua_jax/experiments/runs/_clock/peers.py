@@ -1,9 +1,6 @@
 """The timeline of workers without a server."""
 
-import dataclasses
-import itertools
 import math
-from collections.abc import Iterator
 
 import jax
 import numpy as np
@@ -13,28 +10,50 @@ from bagua_jax.experiments.config._pacing import is_schedule
 from bagua_jax.experiments.config._timeline import Timeline
 from bagua_jax.experiments.runs._accounting import links
 from bagua_jax.experiments.runs._clock import limits
-from bagua_jax.experiments.runs._clock.speeds import Speeds, on_link
-from bagua_jax.experiments.runs._training.needs import AXIS, model_shapes
+from bagua_jax.experiments.runs._clock.exchanges import Exchanges
+from bagua_jax.experiments.runs._clock.speeds import Speeds
+from bagua_jax.experiments.runs._training.needs import model_shapes
 from bagua_jax.experiments.tasks import Task
-from bagua_jax.topologies import Topology
-from bagua_jax.virtual._waiting import SECOND, Exchange, in_step, in_ticks
+from bagua_jax.virtual._waiting import SECOND, in_step, in_ticks
 
 _UNIT = "steps of all workers together"
+_SAMPLE = 4_000  # steps from which the length of a long timeline is estimated
 
 
 def synchronous(run: Run, task: Task, speeds: Speeds) -> Timeline:
     """Let workers wait in each exchange: for all, or in gossip for their neighbours."""
     period = _building.period(run)
-    steps = run.steps
-    if run.seconds:  # more than the slowest worker can take alone
-        mean = limits.end_of(run) / speeds.means.max()
-        steps = math.ceil(mean + 10 * mean**0.5 + 30 + period)
-    limits.require_short(run, steps * run.workers, _UNIT)
-    ends = in_step(speeds.of_all(steps), _exchanges(run, task, steps))
+    exchanges = Exchanges(run, task)
     if run.seconds:
+        ends = _beyond_the_end(run, speeds, exchanges, period)
         limits.require_in_time(run, ends[period - 1])
         steps = ends.searchsorted(limits.end_of(run), "right") // period * period
+    else:
+        steps = run.steps
+        limits.require_short(run, steps * run.workers, _UNIT)
+        ends = in_step(speeds.of_all(steps), exchanges.first(steps))
     return Timeline(seconds=np.r_[0, ends[:steps]] / SECOND, period=period)
+
+
+def _beyond_the_end(
+    run: Run, speeds: Speeds, exchanges: Exchanges, period: int
+) -> np.ndarray:
+    """Return the ends of a round's steps at least, and of more than fit the run."""
+    end = limits.end_of(run)
+    mean = end / speeds.means.max()
+    # This is more than the slowest worker can take alone, but exchanges take time too.
+    steps = math.ceil(mean + 10 * mean**0.5 + 30 + period)
+    most = limits.MAX_STEPS // run.workers
+    if steps > most:
+        limits.require_short_round(run, period * run.workers)
+        steps = max(period, min(most, _SAMPLE))
+    durations = speeds.of_all(steps)
+    while (ends := in_step(durations, exchanges.first(steps)))[-1] <= end:
+        needed = math.floor(steps * end / ends[-1]) + 1
+        limits.require_short(run, needed * run.workers, _UNIT)
+        steps = min(most, math.ceil(1.1 * needed))
+        durations = np.vstack([durations, speeds.of_all(steps - len(durations))])
+    return ends
 
 
 def without_waiting(run: Run, task: Task, speeds: Speeds) -> Timeline:
@@ -48,7 +67,7 @@ def without_waiting(run: Run, task: Task, speeds: Speeds) -> Timeline:
     limits.require_in_time(run, tick)
     steps = int(limits.end_of(run) // tick)
     limits.require_short(run, steps * run.workers, _UNIT)
-    exchanges = [*_exchanges(run, task, steps)]
+    exchanges = Exchanges(run, task).first(steps)
     _require_fast_link(run, max((x.time for x in exchanges if x), default=0), tick)
     durations = speeds.of_all(steps)
     limits.require_in_time(run, math.ceil(durations[0].min() / tick) * tick)
@@ -92,43 +111,3 @@ def _require_fast_link(run: Run, travel: int, tick: int) -> None:
             "Use a faster link, or a method with that delay, such as "
             f"async_model_average(local_steps={needed}, staleness={needed})."
         )
-
-
-def _exchanges(run: Run, task: Task, steps: int) -> Iterator[Exchange | None]:
-    """Yield the communication of each step, as the algorithm's counters decide it."""
-    params = model_shapes(run, task)
-    counted = links.timetable(dataclasses.replace(run, steps=steps), task, params)
-    kinds = counted.kinds if counted else links._trace(run, task, params).stated[:1]
-    order = counted.table.order[:steps].tolist() if counted else [0] * steps
-    rounds = [kind.work[2] for kind in kinds]
-    if any(x is None or 0 < x < 1 - 1e-9 for x in rounds):
-        raise ConfigError(
-            f"step_seconds: a coin or the data decide in which steps {run.label} "
-            "exchanges, so its waiting is not known before training. Use a method with "
-            "a fixed period, or predict its time with --network and --compute."
-        )
-    up = [on_link(run, kind.links.uplink) for kind in kinds]
-    down = [on_link(run, kind.links.downlink) for kind in kinds]
-    graphs = _graphs(run, task)
-    warmup = run.algorithm.arguments.get("warmup_steps") or 0
-    for step, k in enumerate(order):
-        if not rounds[k]:
-            yield None
-        elif graphs and step >= warmup:  # neighbours send and receive at once
-            yield Exchange(max(up[k], down[k]), next(graphs))
-        else:
-            yield Exchange(up[k] + down[k])
-
-
-def _graphs(run: Run, task: Task) -> Iterator[np.ndarray] | None:
-    """Yield the senders and receivers of each exchange, if the workers gossip."""
-    if catalog.entry(run.algorithm.name).family != "gossip":
-        return None
-    built = catalog.relaxation(run, AXIS, None, task.stacks(), factory=dict)
-    given = [x for x in built.values() if isinstance(x, Topology)]
-    if len(given) != 1:
-        return None
-    return itertools.cycle(
-        np.array([x for send in step.sends for x in send.pairs], int).reshape(-1, 2).T
-        for step in given[0].steps
-    )

@@ -20,20 +20,23 @@ from bagua_jax.experiments.config import (
 from bagua_jax.experiments.config._timeline import Timeline
 from bagua_jax.experiments.config._waiting import Buffer
 from bagua_jax.experiments.runs._accounting import server
-from bagua_jax.experiments.runs._accounting.links import link_facts
+from bagua_jax.experiments.runs._accounting.links import link_facts, work_facts
 from bagua_jax.experiments.runs._clock import limits
-from bagua_jax.experiments.runs._clock.speeds import Speeds, on_link
+from bagua_jax.experiments.runs._clock.link import Links
+from bagua_jax.experiments.runs._clock.speeds import Speeds
 from bagua_jax.experiments.runs._training.needs import model_shapes
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks.data import generator
 from bagua_jax.virtual._waiting import SECOND, Update, with_a_server
 
 _SAMPLE = 50_000  # jobs from which the length of a whole timeline is estimated
+_WAYS = "uplink", "downlink"
 
 
 def timeline(run: Run, task: Task, data: Feed, speeds: Speeds) -> Timeline:
     """Schedule a run's jobs. Without ``wait``, each update needs its whole cohort."""
     period = _building.period(run)
+    limits.require_short_round(run, period)
     steps = np.full(run.workers, period)
     if run._is_by_rounds:
         steps = data.local_steps(slice(None))
@@ -74,8 +77,9 @@ def _queue(run: Run) -> Iterator[int]:
 
 
 def _travel(run: Run, task: Task) -> int:
-    """Return the time of a job's two messages, by their counted bytes."""
-    if not run.link:
+    """Return the time of a job's messages, by their counted bytes and rounds."""
+    links = Links(run)
+    if not links.take_time:
         return 0
     if run.algorithm.arguments.get("warmup_steps"):
         facts = link_facts(_server.of_cohort(run), task, model_shapes(run, task))
@@ -85,10 +89,12 @@ def _travel(run: Run, task: Task) -> int:
                 "sends others in its warm-up. Write warmup_steps: 0, or remove link."
             )
     parts = server.before_training(run, task)
-    return sum(
-        on_link(run, sum(parts[link].values()) if link in parts else None)
-        for link in ("uplink", "downlink")
-    )
+    cohort = _server.of_cohort(_building.endless(run))
+    per_step = work_facts(cohort, task, model_shapes(run, task))[2]
+    if per_step is None or not {*_WAYS} <= parts.keys():
+        raise links.unknown()
+    rounds = max(1, round(per_step * _building.period(run), 4))
+    return sum(links.one_way(sum(parts[way].values()), rounds) for way in _WAYS)
 
 
 def _until_the_end(

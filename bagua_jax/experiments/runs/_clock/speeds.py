@@ -1,4 +1,4 @@
-"""How long the workers' batches and messages take, in nanoseconds."""
+"""How long the workers' batches take, in nanoseconds."""
 
 import functools
 
@@ -15,7 +15,6 @@ from bagua_jax.experiments.config import (
     names,
 )
 from bagua_jax.experiments.config._durations import duration
-from bagua_jax.experiments.config.networks import network_of
 from bagua_jax.experiments.runs._accounting.links import work_facts
 from bagua_jax.experiments.runs._training.needs import model_shapes
 from bagua_jax.experiments.tasks import Task
@@ -43,8 +42,8 @@ _SLOWDOWNS = {"lognormal": _lognormal, "stragglers": _stragglers}
 
 
 def _slowdown(run: Run) -> np.ndarray:
-    """Return each worker's lasting factor, [n]."""
-    if not run.slowdown:
+    """Return each worker's lasting factor, [n]. A worker alone is a baseline."""
+    if not run.slowdown or run.workers == 1:
         return np.ones(run.workers)
     name, given = names.read_call(run.slowdown, _SLOWDOWNS, "slowdown")
     function = names.find(name, _SLOWDOWNS, "slowdown", "slowdown")
@@ -131,15 +130,3 @@ class Speeds:
         return (
             SECOND * self.factors[worker] * (least + self._batch.scale * extra.sum(1))
         )
-
-
-def on_link(run: Run, size: float | None) -> int:
-    """Return the time of so many bytes on a worker's link; ``None`` if not counted."""
-    if not run.link:
-        return 0
-    if size is None:
-        raise ConfigError(
-            f"link: the bytes of {run.label} are not known before training. Remove "
-            "link, and messages take no time."
-        )
-    return round(SECOND * network_of(run.link, 2, flag="link").seconds(size)[0, 1])

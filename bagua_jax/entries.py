@@ -121,6 +121,7 @@ class _Declared:
     overlaps: bool = False
     wait: Mapping[str, int] | None = None
     _corrects: Callable[..., optax.Updates] | None = None
+    _replaces: Mapping[str, tuple[str, ...]] | None = None
 
 
 class Example(NamedTuple):
@@ -254,6 +255,7 @@ def algorithm(
     wait: Mapping[str, int] | None = None,
     _corrects: Callable[..., optax.Updates] | None = None,
     _needs_every_state: bool = False,
+    _replaces: Mapping[str, tuple[str, ...]] | None = None,
 ) -> Callable[[Factory], Factory]:
     """Add the decorated function to :data:`REGISTRY`.
 
@@ -289,6 +291,8 @@ def algorithm(
             state and the parameters, and returns the gradient for the optimizer.
         _needs_every_state: private. Whether a restart from one worker's state harms
             the algorithm, which then warns under ``jax.pmap``.
+        _replaces: private. For an argument, the others that have no effect if it is
+            set. Tables of results leave their values out.
 
     Returns:
         A decorator, which must be above all other decorators. The transforms of the
@@ -333,6 +337,7 @@ def algorithm(
             overlaps=overlaps,
             wait=wait,
             _corrects=_corrects,
+            _replaces=_replaces,
         )
         vars(factory)["_entry"] = entry  # a later function may take its name
         module, name = factory.__module__, factory.__name__

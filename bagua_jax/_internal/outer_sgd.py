@@ -19,6 +19,7 @@ from bagua_jax._internal.warning import warn
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _REPLACED = "outer_learning_rate", "outer_momentum"
+REPLACES = {"outer_optimizer": _REPLACED}
 
 
 def warns_if_ignored(factory: Callable[_P, _T]) -> Callable[_P, _T]:

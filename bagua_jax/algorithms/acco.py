@@ -36,6 +36,7 @@ class ACCOState(NamedTuple):
         "learning_rate": steps // 2,
         "inner_optimizer": steps // 2,
     },
+    _replaces={"inner_optimizer": ("learning_rate",)},
 )
 def acco(
     learning_rate: optax.ScalarOrSchedule,

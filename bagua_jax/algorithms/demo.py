@@ -46,7 +46,9 @@ class DeMoState(NamedTuple):
         return DeMoState(count, key, momentum, codec)
 
 
-@algorithm("optimizer", by_leaf=True)
+@algorithm(
+    "optimizer", by_leaf=True, _replaces={"compressor": ("topk", "chunk", "signs")}
+)
 def demo(
     learning_rate: optax.ScalarOrSchedule,
     compressor: Compressor | None = None,

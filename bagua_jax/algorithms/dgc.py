@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import buckets, primitives
-from bagua_jax._internal import checks, precision
+from bagua_jax._internal import checks, own_momentum, precision
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import gradients
@@ -35,7 +35,7 @@ class DGCState(NamedTuple):
         )
 
 
-@algorithm("gradient")
+@algorithm("gradient", check=own_momentum.check)
 @takes_old_names
 def dgc(
     *,

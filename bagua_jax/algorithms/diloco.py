@@ -62,6 +62,7 @@ def _check_config(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> N
     # Its outer optimizer also follows the warm-up.
     schedule_lengths=lambda o, steps: {"outer_optimizer": steps // o["local_steps"]},
     check=_check_config,
+    _replaces=outer_sgd.REPLACES,
 )
 @outer_sgd.warns_if_ignored
 def diloco(

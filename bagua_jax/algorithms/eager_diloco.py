@@ -37,6 +37,7 @@ def _check_config(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> N
     late=lambda o: Late(o["local_steps"], o["local_steps"]),
     overlaps=True,
     check=_check_config,
+    _replaces=outer_sgd.REPLACES,
 )
 @outer_sgd.warns_if_ignored
 def eager_diloco(

@@ -32,6 +32,7 @@ def _check_config(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> N
     "local steps",
     by_leaf=True,
     check=_check_config,
+    _replaces=outer_sgd.REPLACES,
 )
 @outer_sgd.warns_if_ignored
 def edit(

@@ -6,7 +6,7 @@ import jax
 import optax
 
 from bagua_jax import buckets, primitives, resizing
-from bagua_jax._internal import checks, precision
+from bagua_jax._internal import checks, own_momentum, precision
 from bagua_jax.algorithms import gradients
 from bagua_jax.algorithms.diana import TrackerState, difference_coding
 from bagua_jax.compressors import Compressor, compatibility
@@ -36,7 +36,7 @@ class EF21MomentumState(NamedTuple):
         return EF21MomentumState(*sent.resized(new, params, workers), momentum)
 
 
-@algorithm("gradient", _needs_every_state=True)
+@algorithm("gradient", check=own_momentum.check, _needs_every_state=True)
 def ef21_sgdm(
     compressor: Compressor,
     *,
@@ -47,6 +47,8 @@ def ef21_sgdm(
     memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Average momentum estimates that are updated with compressed differences.
+
+    Put it before plain SGD, because it already includes the momentum.
 
     .. math::
         v_t^i = \beta v_{t-1}^i + (1 - \beta) \nabla f_i(x_t; \xi_t^i),\quad

@@ -8,7 +8,13 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, precision, restarts, running_statistics
+from bagua_jax._internal import (
+    checks,
+    own_momentum,
+    precision,
+    restarts,
+    running_statistics,
+)
 from bagua_jax._internal.warning import warn
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import algorithm
@@ -34,11 +40,7 @@ def _check_optimizer(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -
             f"{optimizer['learning_rate']!r}. The method assumes one rate: leave its "
             "learning_rate out, and it takes the optimizer's."
         )
-    if optimizer["momentum"]:
-        warn(
-            f"its momentum comes on top of the optimizer's {optimizer['momentum']}. "
-            "For the paper's method, give it an optimizer without momentum."
-        )
+    own_momentum.check(options, optimizer)
 
 
 @algorithm("weight", "gossip", takes=("learning_rate",), check=_check_optimizer)

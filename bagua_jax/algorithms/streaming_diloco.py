@@ -77,6 +77,7 @@ def _check_config(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> N
     overlaps=True,
     by_leaf=True,
     check=_check_config,
+    _replaces=outer_sgd.REPLACES,
 )
 @outer_sgd.warns_if_ignored
 def streaming_diloco(

@@ -11,6 +11,7 @@ from bagua_jax.experiments._reports import aligned, baselines, seeds
 from bagua_jax.experiments._reports.contrasts import Contrasts
 from bagua_jax.experiments._reports.grid import ALGORITHM
 from bagua_jax.experiments._reports.pipeline import FINAL
+from bagua_jax.experiments.runs import _fields
 from bagua_jax.experiments.runs.finished import Finished
 
 if TYPE_CHECKING:
@@ -58,6 +59,9 @@ def _tidy(comparison: Comparison) -> "pandas.DataFrame":
         .assign(final=finals["mean"], final_error=finals["error"])
         .join(table.grid.frame[table.grid.fields])
     )
+    for name, (run, *_) in table.groups.items():
+        for key in {*_fields.replaced(run.settings)} & {*of_settings}:
+            of_settings.loc[name, key] = np.nan
     if question.kind == "curves":
         points = _curves(comparison).join(
             points.drop(columns=[*_OF_POINT], errors="ignore")

@@ -41,6 +41,31 @@ def without_idle_optimizer(settings: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
+def replaced(settings: Mapping[str, Any]) -> list[str]:
+    """Return the keys of an algorithm's arguments that another setting has replaced.
+
+    Example:
+        >>> settings = {"algorithm.name": "diloco", "algorithm.outer_momentum": 0.9}
+        >>> replaced(settings | {"algorithm.outer_optimizer": "adam(0.1)"})
+        ['algorithm.outer_momentum']
+    """
+    try:
+        declared = catalog.entry(settings["algorithm.name"])._declared
+    except (ConfigError, KeyError):  # a user's code may be gone, and a curve has none
+        return []
+
+    def keys_of(argument: str) -> list[str]:
+        return [k for k in settings if f"{k}.".startswith(f"algorithm.{argument}.")]
+
+    arguments = []
+    for argument, others in (declared._replaces or {}).items():
+        if any(settings[key] is not None for key in keys_of(argument)):
+            arguments += others
+    if settings.get("local_epochs") and isinstance(declared.round_steps, str):
+        arguments.append(declared.round_steps)
+    return [key for argument in arguments for key in keys_of(argument)]
+
+
 def with_one_rate(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Give the rate of an algorithm without an optimizer the optimizer's key."""
     if "optimizer.name" in settings:

@@ -221,6 +221,8 @@ def test_imports_between_the_rooms_of_experiments_point_down():
         x.partition(":")[0].rpartition(".")[2] for x in arrows.pop(("config", "_data"))
     }
     assert lazy == {"_building", "_formulas", "catalog"}
+    # The refusal of a missing argument quotes the example of `bagua-jax list`.
+    assert all("_resolving:" in x for x in arrows.pop(("config", "_catalog")))
     assert {a: w for a, w in arrows.items() if floor[a[0]] >= floor[a[1]]} == {}
 
 

@@ -380,7 +380,7 @@ added to the next input. Use sign.
             raise ValueError(format_verdict(verdict))
         if verdict.kind == "warned" and may_warn:
             may_warn = False
-            warning.warn(format_verdict(verdict))
+            warning.warn(format_verdict(verdict).replace(_UNSAFE_HINT, _QUIET_HINT))
 
     if unsafe or name == published:
         return lambda d: None
@@ -494,6 +494,7 @@ def _require_plan(caller, compressor, plan, error_feedback, axis_name) -> None:
 
 
 _UNSAFE_HINT = "unsafe=True runs it anyway."
+_QUIET_HINT = "It runs all the same; unsafe=True turns this warning off."
 # For algorithms that have no argument error_feedback.
 _FEEDBACK_CURES = {
     "compressed_sgd": f"Use ef_sgd, which keeps that part. {_UNSAFE_HINT}",

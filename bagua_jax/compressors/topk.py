@@ -218,6 +218,10 @@ def threshold(value: float = 1e-3, capacity_ratio: float = 0.05) -> Compressor:
               \text{ and } j \text{ is among the } K = \lceil \rho d \rceil
               \text{ largest},\quad 0 \text{ otherwise}
 
+    A message always pays for its capacity of K elements. Shapes are static, so if fewer
+    elements reach the threshold, zeros fill the message, and their bytes count too.
+    Only a lower ``capacity_ratio`` saves bytes.
+
     Args:
         value: theta, positive and absolute: it does not scale with the vector. Static.
         capacity_ratio: rho, the largest fraction of elements to send, in (0, 1].
@@ -226,7 +230,6 @@ def threshold(value: float = 1e-3, capacity_ratio: float = 0.05) -> Compressor:
     Returns:
         A biased, deterministic compressor. Payload: K values (float32) and K indices
         (uint8 for d <= 256, uint16 for d <= 65536, else uint32), K * 5, 6 or 8 bytes.
-        Shapes are static: if fewer elements reach the threshold, the rest are zeros.
 
     Raises:
         ValueError: for an argument out of range.

@@ -3,9 +3,10 @@
 An algorithm without an entry in ``EXAMPLES`` is listed with its default arguments.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from typing import Any
 
-from bagua_jax.entries import Example
+from bagua_jax.entries import REGISTRY, Example
 
 _MEAN_KEPT = "mean of x moves by the mean update"
 _CONSERVED = "sent + errors = gradients, summed over time"
@@ -459,3 +460,16 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
         ),
     ),
 }
+
+
+def _options(name: str) -> dict[str, Any]:
+    """Return the first example's arguments, except those that a config supplies."""
+    first, *_ = EXAMPLES.get(name, (Example(),))
+    supplied = REGISTRY[name]._declared.takes
+    return {k: x for k, x in first.options.items() if k not in supplied}
+
+
+def _as_entry(name: str, without: Collection[object] = ()) -> str:
+    """Write the first example of an algorithm as an entry of ``algorithms``."""
+    options = (f", {k}: {x}" for k, x in _options(name).items() if k not in without)
+    return f"{{name: {name}{''.join(options)}}}"

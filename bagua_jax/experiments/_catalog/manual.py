@@ -14,7 +14,7 @@ from bagua_jax._internal import baselines
 from bagua_jax.algorithms import REGISTRY as ALGORITHMS
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments._catalog import lists, survey
+from bagua_jax.experiments._catalog import examples, lists, survey
 from bagua_jax.experiments._catalog.formula import readable
 from bagua_jax.experiments.config import catalog, links, names, optimizers
 from bagua_jax.experiments.config.messages import unknown
@@ -33,6 +33,12 @@ _DOC_PAGES = {
     "schedules": "docs/configs.md",
     "tasks": "docs/own_task.md",
 }
+# Sections of docstrings that become facts. Google's parser would drop them.
+_SECTION = re.compile(
+    r"^(Communication|State|Notes|Differences from [\w ]+|References):"
+    r"(.*\n(?:(?: .*)?\n)*)",
+    re.MULTILINE,
+)
 _EXAMPLE_CALLS = {"by_speed": "by_speed(100, geo)", "cast": "cast(bfloat16)"}
 _EXAMPLE_CALLS |= {name: f"{name}(0.1)" for name in optimizers.SCHEDULES}
 
@@ -45,7 +51,8 @@ class Entry(NamedTuple):
         name: its name in configs.
         text: paragraphs of its docstring.
         arguments: (name, default, description), in order.
-        facts: (name, value), such as its place in the chain, traffic and constants.
+        facts: (name, value), such as its place in the chain, traffic and constants,
+            its differences from the paper, and its source.
         example: how to write it in a config.
         page: documentation with more information.
         command: a command that tries it out; may be empty.
@@ -116,15 +123,13 @@ def _describe(kind: str, name: str, thing: Any) -> Entry:
         for what, fact in zip(lists.LISTS[kind].facts, listed.facts, strict=True)
         if fact
     ]
+    facts += _sections(thing)
     example, command = _EXAMPLE_CALLS.get(name, name), ""
     if kind == "algorithms":
         facts.insert(0, ("position", _position(ALGORITHMS[name])))
-        row = survey.FIRST[name]
-        options = "".join(f", {k}: {v}" for k, v in row.options.items())
-        example = f"{{name: {name}{options}}}"
+        example = examples._as_entry(name)
+        row = survey.FIRST[name]._replace(options=examples._options(name))
         command = f"bagua-jax run quadratic --algorithms '{survey.label(row)}'"
-        if {*row.options} == {*ALGORITHMS[name]._declared.takes} != set():  # supplied
-            example, command = name, f"bagua-jax run quadratic --algorithms {name}"
     return Entry(kind, name, text, arguments, facts, example, page, command)
 
 
@@ -150,12 +155,23 @@ def _describe_custom(name: str) -> Entry:
         kind, facts = "algorithms", [("position", _position(thing))]
         thing = thing.factory
     text, arguments = _parse_docstring(thing)
+    facts += _sections(thing)
     return Entry(kind, name, text, arguments, facts, name, "docs/own_algorithm.md")
+
+
+def _sections(thing: Any) -> list[tuple[str, str]]:
+    """Return the titles and texts of sections such as "Differences from the paper"."""
+    found = []
+    for title, body in _SECTION.findall(f"{inspect.getdoc(thing) or ''}\n"):
+        text = _strip_markup(inspect.cleandoc(body))
+        found.append(("source" if title == "References" else title.lower(), text))
+    return found
 
 
 def _parse_docstring(thing: Any) -> tuple[str, list[tuple[str, str, str]]]:
     """Return the text of a docstring, and the arguments if the object is callable."""
-    doc, styles = inspect.getdoc(thing) or "", docstring_parser.DocstringStyle
+    doc = _SECTION.sub("", f"{inspect.getdoc(thing) or ''}\n")
+    styles = docstring_parser.DocstringStyle
     # The parser's own guess ends the text at a line that begins with :func:.
     is_other = re.search(r"^([:@](param|arg)\b|Parameters\n---)", doc, re.MULTILINE)
     try:
@@ -202,6 +218,7 @@ def _strip_markup(text: str) -> str:
     """
     text = re.sub(r":math:`+([^`]*)`+", lambda found: readable(found[1]), text)
     text = re.sub(r":\w+:`~?(?:[\w.]+\.)?([^`]*)`", r"\1", text).replace("``", "")
+    text = re.sub(r"`([A-Z][^`]*)`(?=,)", r'"\1"', text)  # the title of a paper
     written, in_formula = [], False
     for part in re.split(r"\n\s*\n", text):
         is_indented = part.startswith(" ")

@@ -66,8 +66,9 @@ def _explain_name(name: str) -> int:
             rows = [[Text(k, "bold"), *rest] for k, *rest in entry.arguments]
             console.print(Table(headers, rows, words={"what it is"}, left=headers))
             console.print()
+        for what, value in entry.facts:
+            console.print(Text.assemble((f"{what}: ", "dim"), value))
         for what, value in (
-            *entry.facts,
             ("in a config", entry.example),
             ("try it", entry.command),
             ("more", f"{entry.page} in the repository"),

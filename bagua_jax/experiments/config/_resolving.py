@@ -79,6 +79,7 @@ def resolve_algorithm(
         elif parameter.default is inspect.Parameter.empty:
             raise ConfigError(
                 f"{where}.{name}: is missing, and {algorithm.name} requires it."
+                + _example(algorithm.name, name, config)
             )
         elif isinstance(parameter.default, Topology):
             continue  # it has no text, and the factory knows it
@@ -93,6 +94,21 @@ def resolve_algorithm(
     if wait:
         algorithm = dataclasses.replace(WaitingAlgorithm(**vars(algorithm)), _wait=wait)
     return dataclasses.replace(algorithm, arguments=arguments)
+
+
+def _example(algorithm: str, missing: str, config: Conditions) -> str:
+    """Show the entry of `bagua-jax list`, if that has the missing argument."""
+    from bagua_jax.experiments._catalog import examples  # only for this message
+
+    if algorithm not in examples.EXAMPLES:
+        return ""
+    if missing not in examples._options(algorithm):
+        return ""
+    replaced = [entry(algorithm)._declared.round_steps] if config.local_epochs else []
+    return (
+        f" For example, write {examples._as_entry(algorithm, replaced)}. "
+        f"`bagua-jax list {algorithm}` explains its arguments."
+    )
 
 
 def _whole_number(formula: str, config: Conditions, where: str) -> int:

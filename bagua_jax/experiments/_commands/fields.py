@@ -9,8 +9,13 @@ from tyro.conf import Suppress
 from bagua_jax._internal.system import local_folders
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments._commands import task_flags
-from bagua_jax.experiments._commands.base import complain
-from bagua_jax.experiments.config import ExperimentConfig, _paths, claims
+from bagua_jax.experiments._commands.base import OnConfig, complain
+from bagua_jax.experiments.config import (
+    ExperimentConfig,
+    _entry_optimizers,
+    _paths,
+    claims,
+)
 from bagua_jax.experiments.config._experiment import LENGTHS, lengths
 from bagua_jax.experiments.config._overrides import is_schedule
 from bagua_jax.experiments.config.messages import ConfigError
@@ -85,6 +90,18 @@ def completed(
             path = _paths.expand(getattr(config, name) or "")
             local_folders.require_local(path, name, ConfigError)
     return _fixed_in_sweep(paths, config) if command in _WITH_GRIDS else config
+
+
+def warn_of_entry_optimizers(command: OnConfig) -> None:
+    """Warn of entries whose optimizer has lost the experiment's rate or settings."""
+    config = command.experiment
+    flags = getattr(command, "grid", None)
+    grid = {} if flags is None else grid_of(config, flags)
+    for algorithm in config.algorithms:
+        rate = "optimizer.learning_rate"
+        paths = {path.removeprefix(f"algorithms.{algorithm.label}.") for path in grid}
+        is_swept = any(f"{path}.".startswith(f"{rate}.") for path in paths)
+        _entry_optimizers.warn_of(algorithm, config.optimizer, minds_rate=not is_swept)
 
 
 def _in_unit_of(paths: Set[str], config: ExperimentConfig) -> ExperimentConfig:

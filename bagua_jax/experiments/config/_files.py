@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from bagua_jax._internal.warning import warn
+from bagua_jax.experiments.config import _entry_optimizers
 from bagua_jax.experiments.config._experiment import LENGTHS, ExperimentConfig, Run
 from bagua_jax.experiments.config._fields import Default
 from bagua_jax.experiments.config._methods import (
@@ -112,14 +113,8 @@ def parse_experiment(raw: Any) -> ExperimentConfig:
     if isinstance(raw, dict):
         raw = _without_dumped_steps(raw)
     config = parse_dataclass(ExperimentConfig, raw, "")
-    if isinstance(entries, list):
-        for entry, algorithm in zip(entries, config.algorithms, strict=True):
-            if algorithm.optimizer and "name" not in OptimizerConfig._from_text(
-                entry["optimizer"]
-            ):
-                _warn_if_replaced(
-                    algorithm.label, algorithm.optimizer, config.optimizer
-                )
+    for algorithm in config.algorithms:  # a flag or a grid may yet set the rate
+        _entry_optimizers.warn_of(algorithm, config.optimizer, minds_rate=False)
     return config
 
 
@@ -130,21 +125,6 @@ def _without_dumped_steps(raw: dict[str, Any]) -> dict[str, Any]:
         return raw
     warn(f"steps: is the default, so {other} is the length of the run. Remove steps.")
     return {name: value for name, value in raw.items() if name != "steps"}
-
-
-def _warn_if_replaced(
-    label: str, own: OptimizerConfig, shared: OptimizerConfig
-) -> None:
-    """Warn if an optimizer without a name looks like a change of the shared one."""
-    if shared.name != own.name or shared.given().keys() - own.given().keys():
-        merged = optimizer_to_dict(shared) | own.given()
-        merged["learning_rate"] = own.learning_rate
-        written = ", ".join(f"{key}: {value}" for key, value in merged.items())
-        warn(
-            f"algorithms.{label}.optimizer: has no name, so it is sgd, and takes "
-            f"nothing from the experiment's {shared.name}. Write {{{written}}}, or "
-            "`name: sgd` if that is meant."
-        )
 
 
 def dump(config: ExperimentConfig | Run) -> str:

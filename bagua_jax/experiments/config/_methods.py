@@ -81,6 +81,8 @@ class OptimizerConfig:
     eps: float | None = setting(None, (0, MAX_FLOAT), identifies="if set")
     weight_decay: float | None = setting(None, (0, MAX_FLOAT), identifies="if set")
     arguments: Suppress[Mapping[str, Any]] = field(default_factory=dict)
+    # Of name and learning_rate, those that an entry of `algorithms` has left out.
+    _omitted = frozenset[str]()
 
     def __post_init__(self):
         limits = ranges(OptimizerConfig)
@@ -217,7 +219,12 @@ def parse_algorithms(raw: Any) -> tuple[AlgorithmConfig, ...]:
 def _parse_algorithm(raw: Any, path: str) -> AlgorithmConfig:
     """Read a name, ``name(argument=value)``, or a mapping."""
     if isinstance(raw, dict):
-        return parse_dataclass(AlgorithmConfig, raw, path + ".")
+        algorithm = parse_dataclass(AlgorithmConfig, raw, path + ".")
+        written = OptimizerConfig._from_text(raw.get("optimizer"))
+        if algorithm.optimizer and isinstance(written, dict):
+            omitted = frozenset({"name", "learning_rate"} - written.keys())
+            vars(algorithm.optimizer)["_omitted"] = omitted
+        return algorithm
     if not isinstance(raw, str):
         raise ConfigError(
             f"{path}: must be a name or a mapping with a name, got {quote(raw)}."

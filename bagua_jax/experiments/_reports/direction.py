@@ -45,6 +45,17 @@ def sign(metric: str) -> int:
     return 1 if is_higher and not _SHORTFALL.search(words) else -1
 
 
+def is_known(metric: str) -> bool:
+    """Return whether the direction is stated or in the name, and not only assumed.
+
+    >>> [is_known(x) for x in ("eval/accuracy", "eval/top1_error", "eval/score")]
+    [True, True, False]
+    """
+    words = metric.lower().replace("_", " ")
+    is_lower = _SHORTFALL.search(words) or _LOWER.search(words) or is_obvious(metric)
+    return isinstance(metric, _Stated) or sign(metric) > 0 or bool(is_lower)
+
+
 def said(metric: str) -> str:
     """Return "higher is better" or "lower is better"."""
     return f"{'higher' if sign(metric) > 0 else 'lower'} is better"

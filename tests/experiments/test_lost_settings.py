@@ -1,0 +1,205 @@
+"""No method is weakened in silence, and the command tells what a docstring knows."""
+
+import re
+import warnings
+from pathlib import Path
+
+import pytest
+
+from bagua_jax import algorithms, experiments
+from bagua_jax.experiments import config
+from bagua_jax.experiments._catalog import examples, manual
+from bagua_jax.experiments._commands import tune
+from bagua_jax.experiments._reports import direction, stalled
+from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.runs.finished import Finished
+
+BASE = {"experiment": "e", "task": "quadratic", "workers": 4}
+
+
+def experiment(entry, **fields) -> config.ExperimentConfig:
+    return config.parse_experiment(BASE | {"algorithms": [entry]} | fields)
+
+
+@pytest.fixture
+def check(lab):
+    """Return a function that checks a config, and gives the command's warnings."""
+
+    def check(command, *flags, **fields):
+        path = lab.config(output=str(lab.root), where="simulate", **fields)
+        with warnings.catch_warnings(action="always"):
+            status, _, err = lab.main(command, path, *flags, "--check")
+        assert status == 0, err
+        return err
+
+    return check
+
+
+# --- a second momentum ---
+
+WITH_MOMENTUM = [
+    name
+    for name, entry in algorithms.REGISTRY.items()
+    if not entry.is_optimizer and "momentum" in catalog.parameters(name)
+]
+
+
+@pytest.mark.parametrize("name", WITH_MOMENTUM)
+def test_a_method_with_its_own_momentum_warns_of_a_second_one(name):
+    entry = config.read_yaml(examples._as_entry(name))
+    with pytest.warns(UserWarning, match="on top of .* momentum of 0.8.*`momentum: 0`"):
+        catalog.resolve(experiment(entry, optimizer={"momentum": 0.8}))
+    catalog.resolve(experiment(entry, optimizer={"momentum": 0}))
+
+
+def test_the_momentum_of_adam_counts_but_a_method_may_have_none():
+    with pytest.warns(UserWarning, match=r"b1 of 0.9.*--optimizer.b1 0\."):
+        catalog.resolve(experiment("dgc", optimizer="adam(0.01)"))
+    catalog.resolve(experiment("dgc", optimizer="adam(0.01, b1=0)"))
+    catalog.resolve(experiment("dgc(momentum=0)", optimizer={"momentum": 0.9}))
+
+
+# --- an entry's optimizer ---
+
+
+@pytest.mark.parametrize(
+    ("shared", "own", "meant"),
+    [
+        ("sgd(0.01)", {"momentum": 0.5}, "sgd(0.01, momentum=0.5)"),
+        ("sgd(cosine(0.02))", "lion", "lion(cosine(0.02))"),
+        ("adamw(0.001)", {"momentum": 0.5}, "sgd(0.001, momentum=0.5)"),
+        (
+            "sgd(0.01, weight_decay=1e-5)",
+            {"momentum": 0.5},
+            "sgd(0.01, weight_decay=1e-5, momentum=0.5)",
+        ),
+    ],
+)
+def test_an_entry_without_a_rate_is_advised_the_experiments(check, shared, own, meant):
+    entry = {"name": "gradient_allreduce", "optimizer": own}
+    err = check("run", optimizer=shared, algorithms=[entry])
+    assert err.count("warning:") == 1 and "gets the default 0.1" in err
+    cure = config.read_yaml(re.findall(r"Write (\{.*\})", err)[0])
+    cured = experiment(entry | {"optimizer": cure}).algorithms[0].optimizer
+    assert cured == experiment("bytegrad", optimizer=meant).optimizer
+    assert not check("run", optimizer=shared, algorithms=[entry | {"optimizer": cure}])
+
+
+def test_flags_keywords_and_grids_decide_whether_a_rate_is_lost(check, tmp_path):
+    entry = {"name": "gradient_allreduce", "optimizer": {"momentum": 0.5}}
+    fields = {"optimizer": "sgd(0.01)", "algorithms": [entry]}
+    assert not check("run", optimizer="sgd(0.1)", algorithms=[entry])
+    assert not check("sweep", "--grid", "optimizer.learning_rate=1,2", **fields)
+    assert "no rate" in check("sweep", "--grid", "seed=0,1", **fields)
+    flag = "--algorithms", "{name: bytegrad, optimizer: {momentum: 0.5}}"
+    assert "no rate" in check("run", *flag, optimizer="sgd(0.01)")
+    with pytest.raises(UserWarning, match=r"not the experiment's 0\.01"):
+        experiments.run(BASE | fields, output=str(tmp_path))
+    with pytest.raises(UserWarning, match=r"not the experiment's 0\.01"):
+        experiments.run(BASE, output=str(tmp_path), **fields)
+
+
+# --- a run that has not learned ---
+
+
+def ended(**curves) -> Finished:
+    steps = enumerate(zip(*curves.values(), strict=True))
+    names = ["train/loss" if x == "train" else f"eval/{x}" for x in curves]
+    records = [{"step": k, **dict(zip(names, x, strict=True))} for k, x in steps]
+    return Finished(Path(), {}, records[-1], records, [], None)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("curves", "said"),
+    [
+        ({"accuracy": [0.11, 0.43, 0.097]}, "no better.*9.7%, first 11.0%.*in between"),
+        ({"accuracy": [0.08, 0.9, 0.1]}, "hardly better.*in between"),
+        ({"accuracy": [0.08, 0.1], "loss": [2.3, 2.31]}, "hardly better.*another"),
+        ({"accuracy": [0.08, 0.1], "loss": [2.3, 2.2]}, "^$"),
+        ({"accuracy": [0.95, 0.97], "loss": [0.1, 0.2]}, "^$"),
+        ({"distance_to_optimum": [3.0, 3.0]}, "no better.*distance to optimum 3"),
+        ({"distance_to_optimum": [3.0, 0.1, 0.2]}, "^$"),
+        ({"score": [1.0, 5.0], "train": [2.0, 1.0]}, "^$"),
+        ({"score": [5.0, 1.0], "train": [2.0, 2.0]}, "no better.*training loss 2"),
+    ],
+)
+def test_a_run_is_judged_by_a_metric_of_known_direction(curves, said):
+    assert re.search(said, stalled.describe(ended(**curves)))
+
+
+def test_a_stated_direction_counts():
+    run = ended(score=[1.0, 5.0], train=[2.0, 1.0])
+    assert stalled.describe(run, direction.stated("eval/score", "lower"))
+
+
+def test_a_run_without_progress_says_so_unless_a_claim_expects_it(lab):
+    still = {"where": "simulate", "steps": 2, "optimizer": "sgd(1e-30)"}
+    status, _, err = lab.run(**still)
+    assert status == 0 and "gradient_allreduce ended no better than it began" in err
+    claim = "gradient_allreduce.eval/distance_to_optimum > 1"
+    status, _, err = lab.run(claims=[claim], **still)
+    assert status == 0 and not err
+
+
+# --- tune ---
+
+
+def starts(entry, given, proposed, **fields):
+    found = tune._starts(experiment(entry, **fields), given, proposed, lambda run: None)  # type: ignore[arg-type]
+    return [[*start.chosen.values()] for start in found]
+
+
+def test_tune_keeps_the_users_values_that_warn_and_drops_its_own():
+    entry = {"name": "ef_sgd", "label": "a"}
+    proposed = {"algorithms.a.compressor": ["topk(0.5)", "threshold(0.1)"]}
+    with pytest.warns(UserWarning, match="momentum follows the error") as said:
+        found = starts(entry, {"optimizer.momentum": "0,0.9"}, proposed)
+    assert found == [["topk(0.5)", 0], ["topk(0.5)", 0.9]] and len(said) == 1
+    with pytest.warns(UserWarning, match="unsafe=True turns this warning off"):
+        assert len(starts(entry, proposed, {})) == 2
+
+
+def test_tune_names_a_value_that_it_cannot_try():
+    with pytest.warns(UserWarning, match=r"cannot try algorithms.dgc.ratio=2: .*ratio"):
+        assert starts("dgc", {"algorithms.dgc.ratio": "0.5,2"}, {}) == [[0.5]]
+    with pytest.raises(config.ConfigError, match="ratio"):
+        starts("dgc", {"algorithms.dgc.ratio": "2,3"}, {})
+
+
+# --- list, and the refusal of a missing argument ---
+
+
+def test_list_has_the_source_and_the_differences_of_each_docstring():
+    for name, entry in algorithms.REGISTRY.items():
+        doc = entry.factory.__doc__ or ""
+        facts = dict(manual._sections(entry.factory))
+        assert ("\nReferences:" in doc) == ("source" in facts), name
+        for number in re.findall(r"\d{4}\.\d{5}", doc.partition("\nReferences:")[2]):
+            assert number in facts["source"], name
+        for title in re.findall(r"^(Differences from [\w ]+):", doc, re.MULTILINE):
+            assert facts[title.lower()], name
+        assert not re.search(r"\\|:math:|``|>>>", "".join(facts.values())), name
+
+
+def test_list_prints_them_and_the_price_of_a_threshold(lab):
+    out = " ".join(lab.main("list", "dgc")[1].split())
+    assert "The ratio has no warm-up" in out and "source: Lin et al." in out
+    assert f"in a config: {examples._as_entry('dgc')}" in out
+    assert "pays for its capacity" in lab.main("list", "threshold")[1]
+
+
+def test_the_refusal_of_a_missing_argument_has_an_entry_that_works():
+    refused = 0
+    for name in algorithms.REGISTRY:
+        whole = experiment(name)
+        try:
+            catalog.written_out(whole.algorithms[0], whole)
+        except config.ConfigError as error:
+            refused += 1
+            example = examples._as_entry(name)
+            assert f"For example, write {example}." in str(error)
+            whole = experiment(config.read_yaml(example))
+            catalog.written_out(whole.algorithms[0], whole)
+    assert refused > 30
+    with pytest.raises(config.ConfigError, match=r"\{name: fedprox, proximal: 0.01\}"):
+        catalog.resolve(experiment("fedprox", local_epochs=1, rounds=2))

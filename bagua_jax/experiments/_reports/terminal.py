@@ -1,5 +1,6 @@
 """Command-line tables, drawn by rich, that never truncate a number."""
 
+import re
 from collections.abc import Collection, Iterable, Sequence
 
 from rich import box
@@ -7,19 +8,23 @@ from rich.align import Align
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.measure import Measurement
+from rich.segment import Segment
 from rich.table import Table as RichTable
 from rich.text import Text
 
 _GAP = 2  # spaces between columns
 _NAME_WIDTH = 12  # names wrap at this width if the other columns need the room
 _TEXT_WIDTH = 30  # smallest width of a column of text
+_INSIDE_A_NUMBER = re.compile(r" (?=±)|(?<=±) |(?<=\d) (?=[µmkMGT]?(B|bit|s)\b|%)")
+_JOINT = "\ue000"  # stands for such a space while rich wraps the cells
 
 
 class Table:
     """A table that fits any terminal.
 
-    Headers wrap to the width of their cells; cells wrap only if there is no room. If
-    the columns still do not fit, each row is printed as a list of ``header: cell``.
+    Headers wrap to the width of their cells; cells wrap only if there is no room, and
+    never between a number and its unit or error. If the columns still do not fit, each
+    row is printed as a list of ``header: cell``.
 
     Args:
         headers: headers of the columns.
@@ -86,7 +91,11 @@ class Table:
             yield Text(self.title, "italic")
         if widths := self._column_widths(console, options):
             rule = box.Box(str(box.SIMPLE_HEAD).replace("─", "-"), ascii=True)
-            yield self._to_rich(widths, rule if options.ascii_only else box.SIMPLE_HEAD)
+            grid = self._to_rich(
+                widths, rule if options.ascii_only else box.SIMPLE_HEAD
+            )
+            for text, style, control in console.render(grid, options):
+                yield Segment(text.replace(_JOINT, " "), style, control)
             return
         for row in self.rows:
             yield Text("  ").join(row[: self._keys])
@@ -124,7 +133,7 @@ class Table:
             head = Align(Text(header, "bold", justify=side), side, vertical="bottom")
             grid.add_column(head, justify=side, overflow="fold", width=width)
         for row in self.rows:
-            grid.add_row(*row)
+            grid.add_row(*map(_joined, row))
         return grid
 
     def _column_widths(self, console: Console, options: ConsoleOptions) -> list[int]:
@@ -135,7 +144,7 @@ class Table:
         """
         least, whole = [], []
         for i, header in enumerate(self.headers):
-            cells = Text("\n").join([row[i] for row in self.rows])
+            cells = Text("\n").join([_joined(row[i]) for row in self.rows])
             unlimited = options.update(max_width=9999)
             low, high = Measurement.get(console, unlimited, cells)
             low = max([low, *map(cell_len, header.split())])
@@ -159,6 +168,13 @@ class Table:
                 more = int(share * wanted[i])
                 least[i], room = least[i] + more, room - more
         return least
+
+
+def _joined(cell: Text) -> Text:
+    """Make each number with its unit and its error one word."""
+    joined = cell.copy()
+    joined.plain = _INSIDE_A_NUMBER.sub(_JOINT, cell.plain)
+    return joined
 
 
 def human_bytes(number: float) -> str:

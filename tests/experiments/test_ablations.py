@@ -367,7 +367,7 @@ def test_shard_refuses_partitions_that_it_cannot_make():
 
 def test_a_table_says_if_it_charges_a_part_of_a_round(ratios, compare, monkeypatch):
     axes = {"steps": lambda steps: steps, "rounds": lambda steps: steps / 2}
-    monkeypatch.setattr(costs, "_available_axes", lambda _: axes)
+    monkeypatch.setattr(costs.totals, "axes", lambda _: axes)
     exact = ratios[-2:]  # their loss is 2 / step
     assert "part of their last round" in compare(exact, until=0.7).table[-1]
     assert "part of their last round" not in compare(exact, until=1).table[-1]

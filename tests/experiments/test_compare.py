@@ -95,7 +95,7 @@ def test_predicted_seconds_use_the_placement_of_workers(lab):
     assert placed != pytest.approx(in_order)
     ((own,),) = (group.axes for group in aligned.align([run], "geo"))
     assert own["predicted"](12) == pytest.approx(12 * placed)
-    assert page._seconds_by_network(run, "")["geo"]["steady"] == pytest.approx(placed)
+    assert page._seconds_by_network(run, "")["geo"].steady == pytest.approx(placed)
 
 
 def made(seed: int, folder: str = "runs/a", label: str = "byte", **changes) -> Finished:

@@ -10,8 +10,9 @@ from bagua_jax.algorithms import REGISTRY
 from bagua_jax.entries import Entry
 from bagua_jax.experiments import config, load
 from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments._reports import clock, rounds
+from bagua_jax.experiments._reports import clock
 from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.runs._accounting import rounds
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # of so short a run
 

@@ -16,9 +16,8 @@ from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments._catalog import survey
 from bagua_jax.experiments._costs import search
 from bagua_jax.experiments._reports import clock, page, traffic
-from bagua_jax.experiments._reports.curves import cumulative
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._accounting import links
+from bagua_jax.experiments.runs._accounting import links, totals
 from bagua_jax.experiments.runs._training import summary
 
 STEPS = 123  # which ends inside of a round
@@ -164,17 +163,17 @@ def test_zero_one_adam_pays_for_the_phases_that_ran(lab, where):
     assert run.summary["rounds"] == 205
     assert run.summary["wire"]["bytes_per_worker"] == pytest.approx(right[-1] / 210)
     np.testing.assert_allclose(column(run, "bytes"), right)
-    np.testing.assert_allclose(cumulative(steps, traffic.sent(run)), right)
-    assert cumulative(steps, traffic.count(run, "rounds"))[200] == 200
+    np.testing.assert_allclose(totals.of(run, "bytes")(steps), right)
+    assert totals.of(run, "rounds")(steps)[200] == 200
     uplink = 200 * 8 * (1 + 4) + 45 * 4 * 32
     assert column(run, "uplink_bytes")[200] == uplink
-    assert cumulative(steps, traffic.count(run, "uplink"))[200] == 8 * uplink
+    assert totals.of(run, "uplink")(steps)[200] == 8 * uplink
     np.testing.assert_allclose(
-        cumulative(steps, page._seconds_by_network(run, "")["10gbit"]),
+        page._seconds_by_network(run, "")["10gbit"](steps),
         clock.parse("10gbit:0", 8).seconds(run.summary, run.run),
     )
     (half,) = traffic.for_parameters([run], 16)
-    np.testing.assert_allclose(cumulative(steps, traffic.sent(half)), right / 2)
+    np.testing.assert_allclose(totals.of(half, "bytes")(steps), right / 2)
 
 
 @pytest.mark.release

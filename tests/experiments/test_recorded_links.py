@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from bagua_jax import experiments
-from bagua_jax.experiments._reports import curves, origins, traffic
+from bagua_jax.experiments._reports import origins, traffic
+from bagua_jax.experiments.runs._accounting import totals
 
 EXPECTED = "expected from the stated shares"
 
@@ -33,7 +34,7 @@ def assert_links(run, **by_link):
         np.testing.assert_allclose(table[f"{link}_bytes"], np.r_[0, np.cumsum(sizes)])
     for cost in traffic.LINKS:
         bits = 8 * sum(table[f"{link}_bytes"] for link in cost.split("+"))
-        drawn = curves.cumulative(table.step, traffic.count(run, cost))
+        drawn = totals.of(run, cost)(table.step)
         np.testing.assert_allclose(drawn, bits)
 
 

@@ -10,6 +10,7 @@ from bagua_jax.experiments._costs import search, tuning
 from bagua_jax.experiments._reports import traffic
 from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, catalog
 from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 
 pytestmark = pytest.mark.quick
@@ -36,14 +37,14 @@ LEVELS = finished(np.arange(32).reshape(4, 8).T.tolist(), 400, 8)
 
 
 def test_flat_runs_are_counted_on_the_nodes_of_hierarchical_ones():
-    assert traffic.header([FLAT]) == "bytes" and traffic.sent(FLAT)["steady"] == 1
+    assert traffic.header([FLAT]) == "bytes" and totals.per_step(FLAT, "bytes") == 1
     both = traffic.on_same_nodes([FLAT, LEVELS])
     # Each of a node's 8 workers sends 100 bytes to 24 others, or to 3 others.
-    sent = [traffic.sent(run)["steady"] for run in both]
+    sent = [totals.per_step(run, "bytes") for run in both]
     assert sent == pytest.approx([8 * 24 * 100, 8 * 3 * 100])
     assert traffic.header(both) == "bytes between nodes"
     (halves,) = traffic.on_same_nodes([FLAT], (2, 16))
-    assert traffic.sent(halves)["steady"] == pytest.approx(16 * 16 * 100)
+    assert totals.per_step(halves, "bytes") == pytest.approx(16 * 16 * 100)
     with pytest.raises(ConfigError, match="--cluster: must have the 32 workers"):
         traffic.on_same_nodes([FLAT], (2, 8))
 
@@ -51,7 +52,7 @@ def test_flat_runs_are_counted_on_the_nodes_of_hierarchical_ones():
 def test_messages_grow_with_the_parameters():
     with pytest.warns(UserWarning, match="the model has only 32 parameters"):
         (larger,) = traffic.for_parameters([LEVELS], 32_000)
-    assert traffic.sent(larger)["steady"] == pytest.approx(1000 * 8 * 3 * 100)
+    assert totals.per_step(larger, "bytes") == pytest.approx(1000 * 8 * 3 * 100)
 
 
 def test_run_and_compare_show_bytes_between_nodes(lab):

@@ -200,7 +200,9 @@ def test_the_page_of_a_run_with_a_server_shows_its_links_and_one_model(lab):
     own = [{"name": "local_sgd", "local_steps": 2}]
     lab.run(where="simulate", participation=1, algorithms=own)
     (run,) = load(lab.root / "runs")
-    row = page._final_row(page._chart_data(run, "a", 0, ""))
+    row = page._final_row(
+        page._chart_data(run, "a", 0, ""), run, page.columns.of([run], "page"), [run]
+    )
     assert row["uplink bytes per step"] == run.summary["uplink_bytes_per_worker"] > 0
     assert not [name for name in row if "own models" in name or "consensus" in name]
 

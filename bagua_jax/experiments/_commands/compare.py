@@ -31,13 +31,18 @@ def execute(
 
     The figure goes into the folder, unless the command names its file.
     """
-    from bagua_jax.experiments._commands import compare_question, comparing
+    from bagua_jax.experiments._commands import (
+        compare_axes,
+        compare_question,
+        comparing,
+    )
     from bagua_jax.experiments._reports import selection
 
     copies = [(x, run) for run in found for x in _on_networks(run, command._networks)]
     origins = {id(copy.settings): id(run) for copy, run in copies}
     selected = selection.select([copy for copy, _ in copies], command.by)
     command = dataclasses.replace(command, by=selected.by)
+    command = compare_axes.with_own_samples(command, selected.runs)
     tasks = compare_question.by_task(command, selected.runs)
     comparisons = []
     for task, runs in tasks.items():

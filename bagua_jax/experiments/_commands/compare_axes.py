@@ -4,10 +4,21 @@ import dataclasses
 import re
 from collections.abc import Sequence
 
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._commands.compare_flags import CompareCommand
-from bagua_jax.experiments._reports import costs, effects, rounds, simulated, traffic
+from bagua_jax.experiments._reports import (
+    costs,
+    effects,
+    rounds,
+    seeds,
+    simulated,
+    traffic,
+)
+from bagua_jax.experiments._reports.grid import Grid
 from bagua_jax.experiments._reports.question import Axes
 from bagua_jax.experiments.config.messages import ConfigError, quote
+from bagua_jax.experiments.runs._accounting import totals
+from bagua_jax.experiments.runs.finished import Finished
 
 TRAINING = "training"
 _RESULTS = TRAINING, effects.SPEEDUP, *costs.PACES
@@ -47,6 +58,51 @@ class Panel:
         return self.axis in ("", *costs.AXES) and not self.second
 
 
+def with_axis(command: CompareCommand, axis: str) -> CompareCommand:
+    """Replace the axis of ``--panel``."""
+    panel = Panel.read(command.panel)
+    parts = (panel.result, ":"), (axis, "")
+    text = "".join(word + mark for word, mark in parts if word)
+    text += f",{panel.second}" * bool(panel.second)
+    text += f"/{panel.facet}" * bool(panel.facet)
+    return dataclasses.replace(command, panel=text)
+
+
+def with_own_samples(
+    command: CompareCommand, runs: Sequence[Finished]
+) -> CompareCommand:
+    """Let ``--panel samples`` be a field of that name, if the runs vary one."""
+    if Panel.read(command.panel).axis != "samples":
+        return command
+    grid = Grid(seeds.grouped(runs))
+    fields = [x for x in grid.matches("samples") if x in grid.fields]
+    return with_axis(command, fields[0]) if fields else command
+
+
+def on_the_clock(command: CompareCommand, runs: Sequence[Finished]) -> CompareCommand:
+    """Let ``seconds`` in the flags be simulated, if all runs have a clock.
+
+    Warns:
+        UserWarning: if only some have one.
+    """
+    is_stated = command.against is not CompareCommand.against
+    in_against = is_stated and "seconds" in command.against
+    in_panel = Panel.read(command.panel).axis == "seconds"
+    if not (in_against or in_panel) or not simulated.has_clock(runs):
+        return command
+    if without := sorted({x.label for x in runs if not totals.has_clock(x)}):
+        warn(
+            f"compare: `seconds` are measured on this machine, because there is no "
+            f"simulated clock in {', '.join(without)}. The simulated time of the other "
+            "runs is `predicted`."
+        )
+        return command
+    if in_against:
+        against = ("predicted" if x == "seconds" else x for x in command.against)
+        command = dataclasses.replace(command, against=(*dict.fromkeys(against),))
+    return with_axis(command, "predicted") if in_panel else command
+
+
 def first_cost(axes: Axes, per: str) -> str:
     """Return the cost that gives gains; ``per`` is the axis that divides costs."""
     if per and per not in axes.known:
@@ -82,11 +138,11 @@ def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
     axes = [axis] if axis in costs.AXES else [*against]
     links = [cost for cost in traffic.COUNTS if cost in (*against, *usual, axis)]
     unknown_links = dict.fromkeys(
-        f"The {cost} of {run.label} {'are' if cost == 'rounds' else 'is'} unknown: "
-        f"{traffic.why_unknown(run, cost)}"
+        f"The {cost} of {run.label} {'is' if cost in traffic.LINKS else 'are'} "
+        f"unknown: {totals.why_unknown(run, cost)}"
         for cost in links
         for run in runs
-        if not traffic.count(run, cost)
+        if not totals.of(run, cost)
     )
     if unknown_links and not {*axes} & {*known}:
         raise ConfigError(next(iter(unknown_links)))
@@ -115,4 +171,20 @@ def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
             f"--panel: must be AXIS or training:AXIS, with one of {', '.join(known)}; "
             f"got {quote(command.panel)}. `predicted` needs --network."
         )
-    return Axes(axes, known, usual, links, [*unknown_links], stated)
+    shown = ["predicted"] if axis in effects.OF_NETWORK else axes
+    notes = [*unknown_links, *_undefined(settings, shown)]
+    return Axes(axes, known, usual, links, notes, stated)
+
+
+def _undefined(settings: Sequence[costs.Aligned], axes: Sequence[str]) -> list[str]:
+    """Say whose costs on some axes have no meaning."""
+    lacking = {
+        setting.name: (setting.runs[0], axis)
+        for setting in settings
+        for axis in axes
+        if costs.is_undefined(setting, axis)
+    }
+    if not lacking:
+        return []
+    why = totals.why_unknown(*next(iter(lacking.values())))
+    return [f"Not counted for {'; '.join(lacking)}: {why}"]

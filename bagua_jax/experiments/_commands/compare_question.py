@@ -1,5 +1,6 @@
 """Turn the flags of ``compare`` into a question about the runs of one task."""
 
+import dataclasses
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -14,13 +15,13 @@ from bagua_jax.experiments._reports import (
     effects,
     metrics,
     seeds,
-    traffic,
 )
 from bagua_jax.experiments._reports.grid import ALGORITHM, Grid, Value, is_within
 from bagua_jax.experiments._reports.question import Axes, Machine, Question
 from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments.config import _flags
 from bagua_jax.experiments.config.messages import ConfigError, quote
+from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import ShiftedExponential
 
@@ -57,12 +58,15 @@ def ask(
     Raises:
         ConfigError: if the runs lack a metric, a field or a cost that a flag names.
     """
+    typed = command
+    command = compare_axes.on_the_clock(command, runs)
     panel = Panel.read(command.panel)
     metric = _metric(command, panel, runs)
     machine = _machine(command)
     settings = {x.name: x for x in costs.on_machine(metric.runs, machine)}
     grid = Grid({name: setting.runs for name, setting in settings.items()})
     axes = compare_axes.choose(command, [*settings.values()])
+    axes = dataclasses.replace(axes, seconds_are_simulated=command is not typed)
 
     key = direction.stated(metric.key, command.better)
     until = _target(command.until, key, metric.runs)
@@ -218,7 +222,12 @@ def _facet(word: str, grid: Grid) -> str:
 
 
 def _require_messages(axis: str, runs: Sequence[Finished]) -> None:
-    if not any(map(traffic.sent, runs)):
+    if all(map(totals.has_clock, runs)):
+        raise ConfigError(
+            f"--panel: {axis} predicts times, and these runs have a simulated clock. "
+            "Sweep the config's link, and use --panel link."
+        )
+    if not any(totals.of(run, "bytes") for run in runs):
         raise ConfigError(
             f"--panel: {axis} needs the messages of a run, and none of these has "
             "counted them. Use --panel steps."

@@ -13,6 +13,7 @@ from bagua_jax.experiments._reports import (
     effect_tables,
     effects,
     export,
+    fairness,
     metrics,
     origins,
     result_tables,
@@ -26,6 +27,7 @@ from bagua_jax.experiments._reports.curves import have_own_models
 from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments._reports.result_tables import Sheet
 from bagua_jax.experiments._reports.standings import Standings
+from bagua_jax.experiments.runs._accounting.rounds import are_steps
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import _rates
@@ -144,6 +146,11 @@ class Comparison:
             shown.add(self._question.cost)
         if shown & {"predicted", "network", *costs.PACES}:
             paper.notes.extend(self._prediction_notes())
+        elif shown & {"bytes", "bytes_per_step"}:
+            paper.notes.extend(self._server_notes())
+        if effect.cost == "predicted" and self._question.axes.seconds_are_simulated:
+            records = effect_tables.with_measured_seconds(effect, paper.records)
+            paper = dataclasses.replace(paper, records=records)
         paper.notes.extend(origins.notes(self.runs, [effect.cost]))
         if not effect.field:
             return [paper], paper
@@ -182,7 +189,7 @@ class Comparison:
             table.question.cost if is_tuned and self._question.until is not None else ""
         )
         every = {*costs.USUAL_AXES, *axes.links}
-        if "rounds" in axes.links and all(map(rounds.are_steps, table.runs)):
+        if "rounds" in axes.links and all(map(are_steps, table.runs)):
             every.remove("steps")
         shown = every if "bytes" in (*axes.usual, *axes.drawn) else every - {"bytes"}
         has_errors = is_wide and not axes.links
@@ -230,7 +237,10 @@ class Comparison:
         return [*filter(None, notes), *self._server_notes()]
 
     def _server_notes(self) -> list[str]:
-        note = "Bytes and predictions are of peers without a server."
+        note = (
+            "Bytes and predictions are of peers without a server. A server's traffic "
+            "is `uplink+downlink`."
+        )
         return [note] if traffic.has_server(self.runs) else []
 
     def _hints(self) -> list[str]:
@@ -269,6 +279,8 @@ class Comparison:
             notes.append(result_tables.OWN_LOSS)
         if self._question.keeps_best and not self.effect:
             notes += _choices(table)
+        if self._question.is_goal and self._question.until is None:
+            notes += fairness.notes(self.kept)
         edges = table.edges()
         is_explained = self._question.keeps_best or self.effect
         if edges and self._question.is_tuned_by_cost and not is_explained:

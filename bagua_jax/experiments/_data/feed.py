@@ -10,6 +10,7 @@ import numpy as np
 from bagua_jax.experiments._data import cohorts, partitions
 from bagua_jax.experiments.config import Conditions, ConfigError, _sharding
 from bagua_jax.experiments.tasks._from_loss import ProblemData
+from bagua_jax.experiments.tasks._tokens import tokens_of
 from bagua_jax.experiments.tasks.data import Data, Shards, generator
 
 _MAX_SHARED = 4_096  # samples up to which `Shards` draws all orders once for a sweep
@@ -39,6 +40,7 @@ class Feed(NamedTuple):
         draw: ``(step, clients) -> [m, B]`` sample indices; ``None`` if every batch has
             all samples of its client, in the same order.
         first: steps that earlier runs have taken; their batches are skipped.
+        tokens: of every sample, or of each, [N], if the task counts them.
     """
 
     run: Conditions
@@ -48,6 +50,7 @@ class Feed(NamedTuple):
     batch_size: int
     draw: Callable[[int, Any], np.ndarray] | None
     first: int = 0
+    tokens: int | np.ndarray | None = None
 
     @property
     def is_equal(self) -> bool:
@@ -140,6 +143,10 @@ def feed(run: Conditions, data: Data, *, order_matters: bool = False) -> Feed:
         ConfigError: if the data cannot be split so, or a batch is larger than one of
             equal shards.
     """
+    return _partitioned(run, data, order_matters)._replace(tokens=tokens_of(data))
+
+
+def _partitioned(run: Conditions, data: Data, order_matters: bool) -> Feed:
     if isinstance(data, ProblemData):
         return _of_problem(run, data)
     if _sharding.read(run.sharding)[0] in _sharding.EQUAL and not run.local_epochs:

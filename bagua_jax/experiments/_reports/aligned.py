@@ -176,6 +176,8 @@ def plot(
 
 
 def _is_logarithmic(axis: str, layout: Layout, aligned: Sequence[Aligned]) -> bool:
+    if not any(costs.is_ever_spent(setting, axis) for setting in aligned):
+        return False
     if axis == "predicted" and simulated.has_clock(x.runs[0] for x in aligned):
         return layout.xscale == "log"
     return layout.xscale == "log" or (layout.xscale == "auto" and axis in _LOGARITHMIC)
@@ -192,11 +194,12 @@ def _plot(
     """Plot the settings that have this metric and axis, each as a mean over seeds."""
     color = style.colors or colors.of_settings({x.name: x.runs for x in aligned})
     labels = [setting.runs[0].label for setting in aligned]
+    is_logarithmic = _is_logarithmic(axis, layout, aligned)
     for setting, label in zip(aligned, labels, strict=True):
         if (curve := by_seed(setting, key, axis, layout)) is None:
             continue
         at, values, recorded = curve
-        kept = at > 0 if _is_logarithmic(axis, layout, aligned) else at >= 0
+        kept = at > 0 if is_logarithmic else at >= 0
         is_alone = labels.count(label) == 1 and not style.colors
         name = _legend(setting, layout, is_alone, style.details.get(setting.name, ""))
         if not recorded.any():  # a logarithmic axis hides it
@@ -227,6 +230,8 @@ def by_seed(
     if not all(len(costs.curve(run, key)[0]) for run in setting.runs):
         return None  # curves from other programs may have no training loss
     if not all(axis in axes for axes in setting.axes):
+        return None
+    if costs.is_undefined(setting, axis):
         return None
     config = setting.runs[0].run
     if setting.runs[1:] and config and config.seconds:  # seeds differ in their steps
@@ -289,11 +294,15 @@ def _label_axis(
 ) -> None:
     name = rounds.worded(AXES[axis], (own.runs[0] for own in aligned))
     name = simulated.worded(name, (own.runs[0] for own in aligned))
+    if axis == "samples":
+        name = f"{costs.sample_unit(own.runs[0] for own in aligned)} of all workers"
     panel.set_xlabel(
         f"{name} on {between}" if between and axis == "predicted" else name
     )
     if axis in ("steps", "rounds"):
         panel.locator_params("x", integer=True)
+    if axis == "samples":
+        panel.xaxis.set_major_formatter(figures.with_prefixes())
     if axis == "bytes":
         panel.set_xlabel(traffic.axis([own.runs[0] for own in aligned]))
     origin = origins.on_axis([run for own in aligned for run in own.runs], axis)

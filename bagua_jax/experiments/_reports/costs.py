@@ -1,8 +1,8 @@
-"""The costs of runs: steps, epochs, rounds, bytes, bits on a link, and seconds."""
+"""The costs of runs as axes of comparisons, with predicted seconds."""
 
 import functools
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -15,19 +15,17 @@ from bagua_jax.experiments._reports import (
     work,
 )
 from bagua_jax.experiments._reports.clock import Clock
-from bagua_jax.experiments._reports.curves import cumulative, seconds
 from bagua_jax.experiments._reports.question import Machine
 from bagua_jax.experiments._reports.seeds import (
     BASELINE,
     grouped,
 )
-from bagua_jax.experiments.config._waiting import NEVER
 from bagua_jax.experiments.runs import _series
+from bagua_jax.experiments.runs._accounting import messages, totals
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import ShiftedExponential
 
-Axis = Callable[[np.ndarray], np.ndarray]
-"""Maps numbers of steps, [k], to their cost, [k]."""
+Axis = totals.Axis
 
 AXES = {
     "steps": "optimizer steps",
@@ -39,6 +37,7 @@ AXES = {
     "downlink": "downlink per worker",
     "uplink+downlink": "uplink + downlink per worker",
     "rounds": "communication rounds",
+    "samples": "samples of all workers",
 }
 """Axes on which runs can be compared. Uplink and downlink are in bits."""
 USUAL_AXES = tuple(axis for axis in AXES if axis not in traffic.COUNTS)
@@ -90,7 +89,7 @@ def align(
         ConfigError: as in :func:`network_of`.
     """
     aligned = [
-        Aligned(name, own, [*map(_available_axes, own)])
+        Aligned(name, own, [*map(totals.axes, own)])
         for name, own in grouped(runs).items()
     ]
     if not isinstance(compute, ShiftedExponential):
@@ -132,7 +131,10 @@ def timed(
 def _timed(setting: Aligned, clock: Clock) -> Aligned:
     axes = [dict(of_run) for of_run in setting.axes]
     for run, of_run in zip(setting.runs, axes, strict=True):
-        if (ends := clock.seconds(run.summary, run.run)) is not None:
+        ends = clock.seconds(run.summary, run.run)
+        if ends is None and messages.has_no_peers(run.run):
+            of_run["predicted"] = totals.undefined
+        elif ends is not None:
             steps = np.arange(len(ends))
             of_run["predicted"] = functools.partial(np.interp, xp=steps, fp=ends)
             alone = clock.compute.asynchronous * steps
@@ -142,16 +144,13 @@ def _timed(setting: Aligned, clock: Clock) -> Aligned:
     return setting._replace(axes=axes)
 
 
-def paces(run: Finished, totals: Mapping[str, float]) -> dict[str, float]:
+def paces(run: Finished, whole: Mapping[str, float]) -> dict[str, float]:
     """Return :data:`PACES`, and each :func:`of_compute`, from a run's whole costs."""
-    if "predicted" not in totals:
+    if "predicted" not in whole:
         return {}
-    steps = totals["steps"] or math.nan
-    samples = run.run.taking * work.samples(run.run, math.nan) * steps
-    if run.run.algorithm._wait == NEVER:  # only some workers end a batch in a step
-        batches = run.summary["clock/jobs"] - run.summary["clock/unused_jobs"]
-        samples = batches * work.samples(run.run, math.nan)
-    compute = totals.get(COMPUTE, math.nan)
+    steps = whole["steps"] or math.nan
+    samples = totals.batches(run, steps) * work.samples(run.run, math.nan)
+    compute = whole.get(COMPUTE, math.nan)
 
     def within(seconds: float) -> dict[str, float]:
         return {
@@ -161,7 +160,7 @@ def paces(run: Finished, totals: Mapping[str, float]) -> dict[str, float]:
         }
 
     alone = {of_compute(pace): x for pace, x in within(compute).items()}
-    return within(totals["predicted"]) | alone
+    return within(whole["predicted"]) | alone
 
 
 def of_compute(cost: str) -> str:
@@ -174,11 +173,32 @@ def headers(runs: Sequence[Finished]) -> dict[str, str]:
     names = {axis: axis for axis in AXES}
     names["steps"] = rounds.worded("steps", runs)
     names["bytes"] = traffic.header(runs)
+    names["samples"] = sample_unit(runs)
     names |= {link: f"{link} bits" for link in traffic.LINKS}
     return names | {
         "seconds": "measured s",
         "predicted": simulated.worded("predicted s", runs),
     }
+
+
+def is_undefined(setting: Aligned, axis: str) -> bool:
+    """Return whether a cost has no meaning for the runs of a setting."""
+    return any(axes.get(axis) is totals.undefined for axes in setting.axes)
+
+
+def is_ever_spent(setting: Aligned, axis: str) -> bool:
+    """Return whether a setting has a cost above 0; one worker sends no bytes."""
+    pairs = zip(setting.runs, setting.axes, strict=True)
+    return any(
+        axis in axes and axes[axis](np.array([run.summary["steps"]]))[0] > 0
+        for run, axes in pairs
+    )
+
+
+def sample_unit(runs: Iterable[Finished]) -> str:
+    """Name what the axis ``samples`` counts for these runs."""
+    counted = (run for run in runs if totals.of(run, "samples"))
+    return " or ".join(sorted({*map(totals.sample_unit, counted)})) or "samples"
 
 
 def known_axes(aligned: Sequence[Aligned]) -> list[str]:
@@ -187,26 +207,6 @@ def known_axes(aligned: Sequence[Aligned]) -> list[str]:
     if traffic.has_server([own.runs[0] for own in aligned]):  # its links come first
         known.sort(key=lambda axis: axis == "bytes")
     return known
-
-
-def _available_axes(run: Finished) -> dict[str, Axis]:
-    axes: dict[str, Axis] = {"steps": lambda steps: steps}
-    if run.summary.get("epochs") is not None:
-        each = run.summary["epochs"] / max(1, run.summary["steps"])
-        axes["epochs"] = lambda steps: each * steps
-    if sent := traffic.sent(run):
-        axes["bytes"] = lambda steps: cumulative(steps, sent)
-    for cost in traffic.COUNTS:
-        if facts := traffic.count(run, cost):
-            axes[cost] = functools.partial(cumulative, facts=facts)
-    if simulated.has_clock([run]):
-        ends = simulated.seconds(run)
-        axes["predicted"] = functools.partial(
-            np.interp, xp=np.arange(len(ends)), fp=ends
-        )
-    if run.timing:
-        axes["seconds"] = lambda steps: seconds(run.timing, steps)
-    return axes
 
 
 # --- reaching a target ---

@@ -1,14 +1,15 @@
-"""Curves of runs: smoothing, thinning, and their costs in bytes and seconds."""
+"""Curves of runs: smoothing, thinning, and their names."""
 
 import itertools
 import math
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 import numpy as np
 
 from bagua_jax.experiments._reports import direction
 from bagua_jax.experiments.runs import _series
+from bagua_jax.experiments.runs._accounting.base import cumulative as cumulative
+from bagua_jax.experiments.runs._accounting.base import seconds as seconds
 from bagua_jax.experiments.runs.finished import Finished
 
 _SPELLED_OUT = {
@@ -95,43 +96,6 @@ def visible(values: np.ndarray, columns: int = 1000) -> np.ndarray:
         places = np.where(is_extreme, np.arange(count), count - 1)
         kept.append(np.minimum.reduceat(places, starts))
     return np.unique(np.concatenate(kept))
-
-
-def cumulative(steps: np.ndarray, facts: Mapping[str, Any]) -> np.ndarray:
-    """Return the total cost after each given number of steps.
-
-    Args:
-        steps: [k] numbers of steps.
-        facts: cost per step during (``warmup``) and after (``steady``) the warm-up, and
-            its length, ``warmup_steps``. If these miss the true totals, ``corners`` has
-            steps and their totals, between which the cost grows evenly.
-
-    Example:
-        >>> facts = {"warmup": 4.0, "steady": 1.0, "warmup_steps": 2}
-        >>> cumulative(np.array([1, 2, 4]), facts).tolist()
-        [4.0, 8.0, 10.0]
-    """
-    if "corners" in facts:
-        return np.interp(steps, *facts["corners"])
-    warm = np.minimum(steps, facts["warmup_steps"])
-    return warm * facts["warmup"] + (steps - warm) * facts["steady"]
-
-
-def seconds(timing: Sequence[Mapping[str, Any]], steps: np.ndarray) -> np.ndarray:
-    """Interpolate the elapsed time at the given steps from timed intervals.
-
-    Args:
-        timing: ``{"step": last step, "seconds": duration}`` of each interval, in order.
-        steps: [k] numbers of steps.
-
-    Example:
-        >>> timing = [{"step": 2, "seconds": 1.0}, {"step": 4, "seconds": 3.0}]
-        >>> seconds(timing, np.array([0, 1, 4])).tolist()
-        [0.0, 0.5, 4.0]
-    """
-    ends = np.array([0, *(stretch["step"] for stretch in timing)])
-    took = np.cumsum([0.0, *(stretch["seconds"] for stretch in timing)])
-    return np.interp(steps, ends, took)
 
 
 def words(metric: str, runs: Sequence[Finished] = ()) -> str:

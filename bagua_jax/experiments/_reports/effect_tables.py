@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -244,6 +244,26 @@ def _records(effect: Effect, contrasts: Contrasts) -> list[dict[str, Any]]:
         record[Appended("seeds")] = len(table.groups[name])
         records.append(record | result_tables.field_record(table, name))
     return records
+
+
+def with_measured_seconds(
+    effect: Effect, records: Sequence[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Give the records of simulated seconds the columns of measured ones, too.
+
+    Files of ``--against seconds`` have those, so the simulated ones come last.
+    """
+    table = effect.table
+    seconds = table.pipeline.points(table.column("seconds")).loc[effect.points.index]
+    points = effect.points.assign(**{x: seconds[x] for x in seconds.columns})
+    measured = dataclasses.replace(effect, cost="seconds", points=points)
+    if effect.relative_to:
+        measured = Contrasts(dataclasses.replace(measured, relative_to="")).as_gains()
+    rows = _records(measured, Contrasts(measured))
+    return [
+        row | {key if key in row else Appended(key): x for key, x in record.items()}
+        for row, record in zip(rows, records, strict=True)
+    ]
 
 
 def further_columns(effect: Effect, name: str) -> dict[str, Any]:

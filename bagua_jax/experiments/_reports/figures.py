@@ -270,6 +270,13 @@ def scale_costs(panel: Any, unit: str, is_log: bool) -> None:
         panel.xaxis.set_major_formatter(ticker.EngFormatter(unit))
 
 
+def with_prefixes() -> Any:
+    """Return a formatter for large counts, such as 1.5 M."""
+    from matplotlib import ticker
+
+    return ticker.EngFormatter()
+
+
 def _set_log_x_axis(panel: Any, unit: str) -> None:
     from matplotlib import ticker
 

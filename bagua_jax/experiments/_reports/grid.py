@@ -7,10 +7,11 @@ import statistics
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from bagua_jax.experiments._reports import seeds, traffic
+from bagua_jax.experiments._reports import seeds
 from bagua_jax.experiments.config import _overrides
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.runs import _fields
+from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 if TYPE_CHECKING:
@@ -82,11 +83,11 @@ class Grid:
         for name, run in self._runs.items():
             numbers = (run.summary.get("formulas") or {}) | numbers
             rows[name] = {k: numbers.get(x, x) for k, x in self._written[name].items()}
-            if sent := traffic.sent(run):
-                rows[name]["bytes_per_step"] = sent["steady"]
+            if (sent := totals.per_step(run, "bytes")) is not None:
+                rows[name]["bytes_per_step"] = sent
             # What a method records may differ by seed.
-            links = [traffic.link_bits(x, "uplink") for x in self._groups[name]]
-            if bits := [link["steady"] for link in links if link]:
+            links = [totals.per_step(x, "uplink") for x in self._groups[name]]
+            if bits := [link for link in links if link is not None]:
                 rows[name]["uplink_per_step"] = statistics.mean(bits)
         return rows
 

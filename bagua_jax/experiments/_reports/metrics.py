@@ -10,6 +10,7 @@ from typing import Any
 from bagua_jax.experiments._reports import direction, percent
 from bagua_jax.experiments.config.messages import ConfigError, unknown
 from bagua_jax.experiments.runs import _series, _undefined
+from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 
 TRAINING_LOSS = "training_loss"
@@ -81,7 +82,7 @@ def _last_numbers(run: Finished) -> dict[str, Any]:
         for key in _series.names(run.metrics)
         if "/" in key
     }
-    last |= (run.summary["wire"] or {}) | run.summary
+    last |= totals.numbers(run)
     if "train/loss_last_10" in last:
         last[_LOSS] = last.pop("train/loss_last_10")
     return {k: x for k, x in last.items() if "/" in k or type(x) in (int, float)}

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from bagua_jax.experiments._reports import costs, traffic
-from bagua_jax.experiments.runs._accounting import _origins
+from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 
 _TIMES = "predicted", *costs.PACES
@@ -61,18 +61,16 @@ def _labels(runs: Sequence[Finished], cost: str) -> dict[_Origin, str]:
 
 
 def _origin(run: Finished, cost: str) -> _Origin | None:
-    stored = run.summary.get(_origins.KEY)
-    if not stored:
-        return None
     if cost in _TIMES:
-        if run.run.step_seconds is not None and not run.run.link:
+        if run.run and run.run.step_seconds is not None and not run.run.link:
             return None  # on this clock, messages take no time
         cost = "bytes"
-    if stored.get(cost) == _origins.EXPECTED:
+    origin = totals.origin(run, cost)
+    if origin == totals.EXPECTED:
         return _EXPECTED
-    if cost in stored:
+    if origin:
         return _WITH_UNUSED if cost == "downlink" and run.run._buffer else _RECORDED
-    is_counted = run.summary.get(
-        "wire" if cost == "bytes" else f"{cost}_bytes_per_worker"
-    )
-    return _OF_PROGRAM if is_counted and traffic.records_links([run]) else None
+    is_traffic = cost in ("bytes", *traffic.LINKS)
+    if is_traffic and totals.records_links(run) and totals.of(run, cost):
+        return _OF_PROGRAM
+    return None

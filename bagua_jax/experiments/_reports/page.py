@@ -15,13 +15,15 @@ from typing import Any
 import numpy as np
 
 import bagua_jax
-from bagua_jax import network, wire
+from bagua_jax import network
 from bagua_jax.experiments._reports import (
     colors,
+    columns,
     costs,
     direction,
     effect_tables,
     effects,
+    fairness,
     opening,
     origins,
     page_curves,
@@ -54,14 +56,17 @@ from bagua_jax.experiments.config import _server
 from bagua_jax.experiments.config._plans import chosen_plan
 from bagua_jax.experiments.config.names import is_own
 from bagua_jax.experiments.runs import _series
-from bagua_jax.experiments.runs._accounting import _origins, _timetable
+from bagua_jax.experiments.runs._accounting import messages, totals
+from bagua_jax.experiments.runs._accounting.base import Total
 from bagua_jax.experiments.runs._accounting.links import in_words
 from bagua_jax.experiments.runs._files import origin
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
-_Seconds = dict[str, dict[str, float]]
-"""The predicted communication of a run by network, for ``cumulative``."""
+_Seconds = dict[str, Total]
+"""The predicted communication of a run, by network."""
+
+_COUNTS = "rounds", *traffic.LINKS  # as in page.html
 
 
 def write(
@@ -101,7 +106,6 @@ def write(
                 _chart_data(run, name, most, between, timed, steps) for run in own
             ]
         common = {"task": task, "lead": lead, "percent": table.factor}
-        common["costs"] = traffic.first_costs(members)
         tuned = table.with_subjects()
         color = colors.of_settings(groups)
         tuned_color = colors.of_settings(table.only(tuned.best).groups)
@@ -189,18 +193,12 @@ def _chart_data(
         chosen: the steps that each long curve keeps; all seeds have the same.
     """
     timed = {} if timed is None else timed
-    nodes = run.run and (
-        run.run.workers,
-        run.run.taking,
-        run.run.per_node,
-        run.run.places,
-    )
-    messages = repr((run.summary["wire"], run.summary.get(_timetable.KEY), nodes))
     networks = {}
-    if not simulated.has_clock([run]):  # no other time fits the updates of a clock
-        if messages not in timed:
-            timed[messages] = _seconds_by_network(run, between)
-        networks = timed[messages]
+    counted = messages.of(run.summary, run.run)
+    if counted and not simulated.has_clock([run]):  # no other time fits a clock
+        if (key := counted.key) not in timed:
+            timed[key] = _seconds_by_network(run, between)
+        networks = timed[key]
     late = _staleness_counts(run)
     chosen = dict(chosen or page_curves.visible_steps([run]))
     steps, losses = _series.curve(run.metrics, "train/loss")
@@ -221,17 +219,18 @@ def _chart_data(
     return {
         "name": name,
         "summary": {
-            k: v for k, v in run.summary.items() if k not in (*_LARGE_KEYS, *repeats)
+            k: v
+            for k, v in totals.without_details(run.summary).items()
+            if k not in ("staleness", *repeats)
         },
         "server": has_server,
         "in rounds": rounds.are_counted([run]),
-        "costs": traffic.usual_costs([run]),
         "rose": ended_above(run),
         "workers": run.settings.get("workers", 1),
         "simulated": run.settings["where"] == "simulate",
-        "sent": _only_at(drawn, traffic.sent(run)),
+        "sent": _only_at(drawn, totals.of(run, "bytes")),
         "bytes": traffic.axis([run]),
-        **{cost: _only_at(drawn, traffic.count(run, cost)) for cost in traffic.COUNTS},
+        **{cost: _only_at(drawn, totals.of(run, cost)) for cost in _COUNTS},
         "networks": {k: _only_at(drawn, x) for k, x in networks.items()},
         "loss": {
             "step": steps.tolist(),
@@ -249,21 +248,14 @@ def _chart_data(
     }
 
 
-_LARGE_KEYS = (
-    "wire",
-    "staleness",
-    "link_parts",
-    _origins.STEPS,
-    _origins.OF_CLOCK,
-    _timetable.KEY,
-)
-
-
-def _only_at(steps: np.ndarray, cost: dict[str, Any] | None) -> dict[str, Any] | None:
+def _only_at(steps: np.ndarray, total: Total | None) -> dict[str, Any] | None:
     """Keep a cost's totals only at the steps that the page draws, if they are fewer."""
-    if not cost or "corners" not in cost or len(cost["corners"][0]) <= len(steps):
+    if total is None:
+        return None
+    cost = total.as_dict()
+    if "corners" not in cost or len(cost["corners"][0]) <= len(steps):
         return cost
-    return cost | {"corners": [steps.tolist(), cumulative(steps, cost).tolist()]}
+    return cost | {"corners": [steps.tolist(), total(steps).tolist()]}
 
 
 def _staleness_counts(run: Finished) -> Counter[int]:
@@ -299,30 +291,25 @@ def _main_metric(runs: Sequence[Finished], better: str) -> str:
     return direction.stated(found[0], better)
 
 
-sent = traffic.of_worker  # a released name
+def sent(summary: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return a worker's bytes per step, for ``cumulative``; a released name."""
+    total = totals.in_program(summary)
+    return total.as_dict() if total else None
 
 
 def _seconds_by_network(run: Finished, between: str) -> _Seconds:
-    """Predict communication time per step on ``between`` and on all presets."""
-    facts = run.summary["wire"]
-    if not facts or "collectives" not in facts:
+    """Predict the communication time on ``between`` and on all presets."""
+    counted = messages.of(run.summary, run.run)
+    if counted is None:
         return {}
-    steady, warmup = (
-        wire.WireCount.from_records(facts[key])
-        for key in ("collectives", "warmup_collectives")
-    )
-    kinds = [*map(wire.WireCount.from_records, _timetable.records(run.summary))]
-    found = {}
-    for name in dict.fromkeys([*filter(None, [between]), *USUAL_NETWORKS]):
-        net = Clock(name, network.ShiftedExponential(0, 0)).network_for(facts, run.run)
-        means = {
-            "steady": network.communication_time(steady, net).seconds,
-            "warmup": network.communication_time(warmup, net).seconds,
-            "warmup_steps": facts["warmup_steps"],
-        }
-        costs = [network.communication_time(kind, net).seconds for kind in kinds]
-        found[name] = traffic.with_corners(means, run.summary, costs)
-    return found
+
+    def on(name: str) -> Total:
+        clock = Clock(name, network.ShiftedExponential(0, 0))
+        net = clock.network_for(run.run, counted)
+        return counted.total(lambda x: network.communication_time(x, net).seconds)
+
+    names = dict.fromkeys([*filter(None, [between]), *USUAL_NETWORKS])
+    return {name: on(name) for name in names}
 
 
 def _effect_data(effect: effects.Effect, task: str) -> dict[str, Any]:
@@ -364,7 +351,7 @@ def _opening(table: Standings, between: str) -> str:
     for condition, names in table.contests.items():
         lines = opening.sentences(table.only(names), rose, networks)
         text += _html_paragraph([f"With {condition}:", *lines] if condition else lines)
-    notes = tuned.edges()
+    notes = fairness.notes(table) + tuned.edges()
     if len(table.settings) > 1 and not direction.is_obvious(table.metric):
         name = words(table.metric, table.runs)
         rule = f"Ranked by {name}; {direction.said(table.metric)}."
@@ -418,37 +405,22 @@ def _html_cells(tag: str, cells: Iterable[Any]) -> str:
 
 
 def _final_row(
-    run: Mapping[str, Any], among: Sequence[Finished] = ()
+    data: Mapping[str, Any],
+    run: Finished,
+    shown: Sequence[columns.Column],
+    among: Sequence[Finished],
 ) -> dict[str, float | str | None]:
-    summary, sent = run["summary"], run["sent"]
-    found = {
-        words(k, among): summary[k] for k in summary if is_plotted(k) and "eval/" in k
-    }
-    found["training loss, last 10 steps"] = summary.get("train/loss_last_10")
-    sizes = {}
-    for cost in run["costs"]:
-        if cost == "bytes":
-            sizes[f"{run['bytes']} per step"] = sent and sent["steady"]
-        else:
-            sizes[f"{cost} bytes per step"] = summary.get(f"{cost}_bytes_per_worker")
-    if not run["server"]:
-        found["consensus distance²"] = summary.get("consensus/distance_sq")
-    if summary.get("diverged"):
-        found = dict.fromkeys(found, "diverged")
-    if run["staleness"]:
-        found["median staleness, steps"] = run["median staleness"]
-    speed = {"steps/s, measured": summary.get("time/steps_per_s")}
-    return found | {"steps": summary["steps"]} | sizes | speed
-
-
-def _with_clock(row: Mapping[str, Any], run: Finished) -> dict[str, Any]:
-    """Put totals after the first metric, in place of the bytes of unlike steps."""
-    first, *others = (x for x in row.items() if not x[0].endswith(" per step"))
-    of_clock = (
-        (name.replace("link", "link bytes"), None if np.isnan(x) else x)
-        for name, x in simulated.numbers(run).items()
+    """Return the first metric, the columns, and then the other metrics."""
+    summary = data["summary"]
+    first, *others = (
+        (words(key, among), "diverged" if summary.get("diverged") else summary[key])
+        for key in summary
+        if is_plotted(key) and "eval/" in key
     )
-    return dict([first, *of_clock, *others])
+    row = dict([first, *((column.header, column.of(run)) for column in shown)])
+    if data["staleness"]:
+        row["median staleness, steps"] = data["median staleness"]
+    return row | dict(others)
 
 
 def _results_table(
@@ -456,23 +428,22 @@ def _results_table(
     table: Standings,
 ) -> str:
     """Tabulate final metrics; ``data-value`` is the sort key of a cell."""
+    runs = table.runs
+    shown = columns.of(runs, "page")
     finals = {
-        name: [_final_row(run, table.runs) for run in own]
+        name: [
+            _final_row(data, run, shown, runs)
+            for data, run in zip(own, table.groups[name], strict=True)
+        ]
         for name, own in replicas.items()
     }
-    if simulated.has_clock(table.runs):
-        finals = {
-            name: [*map(_with_clock, rows, table.groups[name])]
-            for name, rows in finals.items()
-        }
-    columns = dict.fromkeys(k for own in finals.values() for f in own for k in f)
+    headers = dict.fromkeys(k for own in finals.values() for row in own for k in row)
     seeds = max(map(len, finals.values())) > 1
     gaps = table.differences
     best = table.winners() if gaps else set()
     metrics = {key for run in table.runs for key in run.summary if is_plotted(key)}
     factors = {words(key): percent.factor(key, table.runs) for key in metrics}
-    factors["unused jobs"] = 100
-    headers = [rounds.worded(x, table.runs) for x in columns]
+    factors |= {column.header: column.factor for column in shown}
     gap_cells = dict.fromkeys(finals, "<td></td>" if gaps else "") | {
         name: f'<td data-value="{gap.mean!r}">'
         f"{result_tables.difference_cell(table, name)}</td>"
@@ -491,7 +462,7 @@ def _results_table(
     rows = (
         f'<tr><th scope="row">{html.escape(name)}{marks[name]}</th>'
         f"{_mean_cell([len(own)]) if seeds else ''}"
-        + "".join(_mean_cell([x.get(k) for x in own], factors.get(k)) for k in columns)
+        + "".join(_mean_cell([x.get(k) for x in own], factors.get(k)) for k in headers)
         + f"{gap_cells[name]}</tr>"
         for name, own in finals.items()
     )
@@ -508,7 +479,7 @@ def _mean_cell(values: Sequence[float | str | None], factor: int | None = None) 
     """Return a cell with a number, or a mean over seeds with its standard error."""
     odd = [value for value in values if value is None or isinstance(value, str)]
     if odd:
-        return f"<td>{odd[0] or '–'}</td>"
+        return f"<td>{'–' if odd[0] in (None, '-') else odd[0]}</td>"
     mean, error = over_seeds([float(value) for value in values if value is not None])
     text = percent.mean_text(factor, mean, error)
     if re.fullmatch(r"-?\d+\.\d+", text):
@@ -520,7 +491,7 @@ def _links_table(groups: Mapping[str, Sequence[Finished]]) -> str:
     """Tabulate what each link is made of, for the runs that have recorded it."""
     rows = ""
     for name, runs in groups.items():
-        if parts := runs[0].summary.get("link_parts"):
+        if parts := totals.link_parts(runs[0]):
             if runs[1:] and traffic.records_links(runs):  # seeds differ in their bytes
                 name += f", seed {runs[0].run.seed}"
             links = (

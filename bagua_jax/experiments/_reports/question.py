@@ -18,6 +18,7 @@ class Axes:
     links: Sequence[str] = ()  # further columns of the table
     notes: Sequence[str] = ()  # why some runs lack one of these columns
     stated: Sequence[str] = ()  # those of --against, if it is given
+    seconds_are_simulated: bool = False  # the flags' `seconds` became `predicted`
 
 
 @dataclasses.dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """The report of an experiment: tables, figures, a page, and results.json."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -8,14 +8,16 @@ import numpy as np
 from rich.console import Console
 from rich.text import Text
 
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._reports import clock as clocks
 from bagua_jax.experiments._reports import (
     colors,
+    columns,
     drawn,
+    fairness,
     origins,
     page,
     percent,
-    ranking,
     result_tables,
     rounds,
     simulated,
@@ -24,7 +26,6 @@ from bagua_jax.experiments._reports import (
 from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments._reports.comparison import Comparison, LeftOut, Result
 from bagua_jax.experiments._reports.curves import (
-    cumulative,
     ended_above,
     trailing_median,
     visible,
@@ -35,16 +36,18 @@ from bagua_jax.experiments._reports.seeds import (
     differences,
     said,
     used_settings,
-    written,
 )
-from bagua_jax.experiments._reports.terminal import Table, human_bytes
+from bagua_jax.experiments._reports.standings import Standings
+from bagua_jax.experiments._reports.terminal import Table
+from bagua_jax.experiments._reports.terminal import human_bytes as human_bytes
 from bagua_jax.experiments.config import (
     ExperimentConfig,
     _own_fields,
-    _server,
     claims,
 )
 from bagua_jax.experiments.runs import _series
+from bagua_jax.experiments.runs._accounting import totals
+from bagua_jax.experiments.runs._accounting.base import Total
 from bagua_jax.experiments.runs._files import folders, integrity
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
@@ -96,17 +99,22 @@ def _write_all(
     runs = [result.found for result in results]
     seconds = clocks.of_results(clock, results) if clock else {}
     if simulated.has_clock(runs):
-        seconds = {result.label: simulated.seconds(result.found) for result in results}
-        console.print(_table_with_clock(results))
+        seconds = {
+            result.label: totals.simulated_seconds(result.found) for result in results
+        }
         caption = " ".join([simulated.TOTALS, *simulated.notes(runs)])
     else:
-        console.print(_table(results, console.width))
         caption = rounds.worded(_caption(config, results), runs)
+    console.print(_table(results, console.width))
     console.print(caption, style="dim")
     has_times = clock or config.step_seconds is not None
     shown_costs = [*traffic.first_costs(runs), *["predicted"] * bool(has_times)]
     notes = origins.notes(runs, shown_costs)
     notes += _describe_optimizers(results), _describe_own_fields(config, results)
+    notes += rounds.other_than_asked(runs, config.rounds)
+    groups = {result.label: [result.found] for result in results}
+    doubt = fairness.of(Standings.of_groups(groups, f"eval/{_first_metric(results)}"))
+    notes += [doubt.text] if doubt and not doubt.is_serious else []
     for line in filter(None, notes):
         console.print(line, soft_wrap=True)
     if clock:
@@ -174,6 +182,8 @@ def _write_all(
         ]
         names += files.figures("losses", draw, title, config.rounds, times)
     console.print(f"In {folder}: {', '.join(names)}", soft_wrap=True)
+    if doubt and doubt.is_serious:  # last, because a warning may be an error
+        warn(doubt.text)
 
 
 def _other_results(
@@ -218,118 +228,50 @@ def _first_metric(results: Sequence[Result]) -> str:
     )
 
 
-_BETWEEN = "bytes between nodes /step"
-_TRAIN_LOSS_HEADERS = ("training loss", "train loss")  # in wide and narrow tables
+_SHORT = {"messages /step": "msgs /step", "consensus distance²": "cons. dist.²"}
+_WIDE = 98  # columns of a terminal
 
 
 def _table(results: Sequence[Result], width: int) -> Table:
+    runs = [result.found for result in results]
     metric = _first_metric(results)
-    metric_name = words(metric, [result.found for result in results])
-    factor = percent.factor(f"eval/{metric}", (r.found for r in results))
-    is_wide = width >= 98
-    columns = {  # header: cell for a summary
-        metric_name: lambda s: percent.text(s[f"eval/{metric}"], factor),
-        "workers' own models": lambda s: _format_worker_range(metric, s, factor),
-        "workers' training loss": lambda s: f"{s['train/loss_last_10']:.3g}",
-        "bytes /step": lambda s: _wire_cell(s, "bytes_per_worker", human_bytes),
-        "messages /step": lambda s: _wire_cell(
-            s, "messages_per_worker", "{:.3g}".format
-        ),
-        "consensus distance²": _format_consensus,
-        "steps /s": lambda s: written(float(f"{s['time/steps_per_s']:.3g}")),
-    }
-    if not is_wide or not results[0].found.settings.get("eval_workers", True):
-        del columns["workers' own models"]
-    if not is_wide:
-        short = {"messages /step": "msgs /step", "consensus distance²": "cons. dist.²"}
-        short["workers' training loss"] = "train loss"
-        columns = {short.get(name, name): show for name, show in columns.items()}
-    run = results[0].found.run
-    if run and _server.has_server(run):  # it has one model, and no peers
-        columns = {
-            metric_name: columns[metric_name],
-            "clients' training loss": lambda s: f"{s['train/loss_last_10']:.3g}",
-            "uplink /step": lambda s: link_cell(s, "uplink"),
-            "downlink /step": lambda s: link_cell(s, "downlink"),
-            "steps /s": columns["steps /s"],
-        }
-    elif traffic.has_nodes([result.found for result in results]):
-        sent = {r.found.summary["label"]: traffic.sent(r.found) for r in results}
-        columns = {
-            _BETWEEN if k == "bytes /step" else k: show for k, show in columns.items()
-        }
-        columns[_BETWEEN] = lambda s: (
-            human_bytes(own["steady"]) if (own := sent[s["label"]]) else "not counted"
-        )
-    if "uplink" in traffic.first_costs([result.found for result in results]):
-        links = {
-            "uplink /step": lambda s: link_cell(s, "uplink"),
-            "downlink /step": lambda s: link_cell(s, "downlink"),
-        }
-        speed = {"steps /s": columns.pop("steps /s")}
-        columns = columns | links | speed
-    # Columns whose headers have these endings are also shown for diverged runs.
-    always_valid = ("/step", "/s")
+    factor = percent.factor(f"eval/{metric}", runs)
+    has_server = traffic.has_server(runs)
+    shown = columns.of(runs, "run")
+    has_range = width >= _WIDE and runs[0].settings.get("eval_workers", True)
+    has_range = has_range and not (has_server or simulated.has_clock(runs))
     rows = []
-    for result in results:
-        summary = result.found.summary
-        diverged = summary.get("diverged")
-        rose = "rose to " if ended_above(result.found) else ""
-        cells = (
-            "diverged"
-            if diverged and not name.endswith(always_valid)
-            else rose * name.endswith(_TRAIN_LOSS_HEADERS) + show(summary)
-            for name, show in columns.items()
-        )
-        rows.append([Text(result.label, "bold"), *cells])
-    headers = (rounds.worded(x, (r.found for r in results)) for x in columns)
-    optional = ["msgs /step", "messages /step"] if "uplink /step" in columns else []
+    for result, run in zip(results, runs, strict=True):
+        finals = [percent.text(run.summary[f"eval/{metric}"], factor)]
+        if has_range:
+            finals.append(_format_worker_range(metric, run.summary, factor))
+        if run.summary.get("diverged"):
+            finals = ["diverged"] * len(finals)
+        rose = "rose to " if ended_above(run) else ""
+        cells = (rose * (x.header == columns.LOSS) + x.cell([run]) for x in shown)
+        rows.append([Text(result.label, "bold"), *finals, *cells])
+    renamed = {columns.LOSS: f"{'clients' if has_server else 'workers'}' training loss"}
+    if width < _WIDE and not has_server:
+        renamed = _SHORT | {columns.LOSS: "train loss"}
+    headers = [words(metric, runs), *["workers' own models"] * has_range]
+    headers += [renamed.get(x.header, x.header) for x in shown]
+    optional = [renamed.get(x, x) for x in columns.optional(shown, {})]
     return Table(["algorithm", *headers], rows, optional=optional)
 
 
-def _table_with_clock(results: Sequence[Result]) -> Table:
-    metric = _first_metric(results)
-    runs = [result.found for result in results]
-    factor = percent.factor(f"eval/{metric}", runs)
-    rows = []
-    for result in results:
-        summary = result.found.summary
-        final = percent.text(summary[f"eval/{metric}"], factor)
-        final = "diverged" if summary["diverged"] else final
-        of_clock = simulated.cells([result.found]).values()
-        rows.append([Text(result.label, "bold"), final, *of_clock])
-    return Table(["algorithm", words(metric, runs), *simulated.COLUMNS], rows)
-
-
-def _wire_cell(summary: dict[str, Any], key: str, show: Callable[[float], str]) -> str:
-    return show(summary["wire"][key]) if summary["wire"] else "not counted"
-
-
-def link_cell(summary: dict[str, Any], link: str) -> str:
-    """Format the bytes per step of a run's uplink or downlink."""
-    size = summary.get(f"{link}_bytes_per_worker")
-    return "not counted" if size is None else human_bytes(size)
-
-
-def _bytes_per_step(run: Finished, on_links: bool) -> dict[str, float] | None:
-    """Return the traffic of the figure, as ``traffic.sent`` does, if there is any."""
-    if not (on_links or traffic.has_server([run])):
-        facts = run.summary["wire"]
-        sent = traffic.sent(run) if facts and facts["bytes_per_worker"] else None
-        return sent if sent and cumulative(run.summary["steps"], sent) else None
-    bits = traffic.link_bits(run, "uplink+downlink")
-    if not bits or not cumulative(run.summary["steps"], bits):
+def _traffic(run: Finished, on_links: bool) -> Total | None:
+    """Return the bytes of the figure, if there are any."""
+    cost = "uplink+downlink" if on_links else "bytes"
+    total = totals.of(run, cost)
+    if not (total and total(np.array(run.summary["steps"]))):
         return None
-    if "corners" in bits:
-        steps, totals = bits["corners"]
-        bits["corners"] = [steps, [total / 8 for total in totals]]
-    return bits | {phase: bits[phase] / 8 for phase in ("steady", "warmup")}
+    return total.times(1 / 8) if on_links else total
 
 
 def _format_worker_range(
     metric: str, summary: dict[str, Any], factor: int | None = None
 ) -> str:
-    if _workers_agree(summary, [f"eval/{metric}"]):
+    if columns.workers_agree(summary, [f"eval/{metric}"]):
         return "same"
     low, high = (
         percent.text(summary[f"eval/{metric}_worker_{end}"], factor)
@@ -342,26 +284,11 @@ def _format_worker_range(
     return span if mean is None else f"{percent.text(mean, factor)} ({span})"
 
 
-def _workers_agree(summary: dict[str, Any], metrics: Iterable[str]) -> bool:
-    """Return whether the workers' own models differ only by rounding in metrics."""
-    return all(
-        ranking.are_same(summary[f"{name}_worker_min"], summary[f"{name}_worker_max"])
-        for name in metrics
-        if f"{name}_worker_min" in summary
-    )
-
-
-def _format_consensus(summary: dict[str, Any]) -> str:
-    distance = summary["consensus/distance_sq"]
-    is_rounding = 0 < distance < 1e-9 and _workers_agree(summary, summary)
-    return "same" if is_rounding else f"{distance:.2g}"
-
-
 def _caption(config: ExperimentConfig, results: Sequence[Result]) -> str:
     metric = _first_metric(results)
     metric_name = words(metric, [result.found for result in results])
     last = min(10, max(result.found.summary["steps"] for result in results))
-    if (run := results[0].found.run) and _server.has_server(run):
+    if traffic.has_server([result.found for result in results]):
         return (
             f"{metric_name}: of the server's model. training loss: mean over the "
             f"cohorts of the last {last} steps. uplink, downlink: bytes per step, as a "
@@ -441,10 +368,11 @@ def _draw_figures(
         axes["bytes"] = f"bytes that a node {sent} to other nodes"
     runs = [result.found for result in results]
     on_links = traffic.records_links(runs) or simulated.has_clock(runs)
+    on_links = on_links or traffic.has_server(runs)
     if simulated.has_clock(runs):
         axes["seconds"] = "seconds, simulated"
     cost = "bytes"
-    if on_links or traffic.has_server(runs):
+    if on_links:
         who = "client" if traffic.has_server(runs) else "worker"
         axes["bytes"] = f"uplink + downlink bytes per {who}"
         cost = "uplink+downlink"
@@ -463,7 +391,7 @@ def _draw_figures(
             )._replace(color=color[result.found.label])
             for i, result in enumerate(results)
             if axis == "steps"
-            or (axis == "bytes" and _bytes_per_step(result.found, on_links))
+            or (axis == "bytes" and _traffic(result.found, on_links))
             or (axis == "seconds" and seconds.get(result.label) is not None)
         ]
         if curves:
@@ -490,12 +418,14 @@ def _make_curve(
     shown = visible(losses)
     steps = steps[shown]
     if axis == "bytes":
-        sent = _bytes_per_step(result.found, on_links)
+        sent = _traffic(result.found, on_links)
         # Runs without counted traffic are not plotted against bytes.
         assert sent
-        steps, at = (cumulative(x, sent) for x in (steps, at))
+        steps, at = sent(steps), sent(at)
     elif axis == "rounds":
-        steps, at = (rounds.of_a_step(result.found) * x for x in (steps, at))
+        counted = totals.of(result.found, "rounds")
+        assert counted  # otherwise the axis has steps
+        steps, at = counted(steps), counted(at)
     elif axis == "seconds" and seconds is not None:
         steps, at = seconds[steps], seconds[at]
     # Skip the evaluation at step 0 on the bytes axis, which is logarithmic and has no

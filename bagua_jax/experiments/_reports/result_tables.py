@@ -9,6 +9,7 @@ from rich.text import Text
 
 from bagua_jax.experiments._reports import (
     baselines,
+    columns,
     costs,
     percent,
     ranking,
@@ -18,7 +19,7 @@ from bagua_jax.experiments._reports import (
 )
 from bagua_jax.experiments._reports.curves import words
 from bagua_jax.experiments._reports.export import Appended
-from bagua_jax.experiments._reports.pipeline import PARTLY
+from bagua_jax.experiments._reports.pipeline import PARTLY, UNKNOWN
 from bagua_jax.experiments._reports.standings import Standings
 from bagua_jax.experiments._reports.terminal import Table, human_bytes
 from bagua_jax.experiments.runs.finished import Finished
@@ -136,15 +137,15 @@ def of_costs(
     headers = _cost_headers(table)
     axes = _known(table, against)
     winners = table.winners(by)
-    columns: dict[str, Sequence[str | Text]] = {
+    cells_of: dict[str, Sequence[str | Text]] = {
         "run": [Text(rename(x) + " *" * (x in winners), "bold") for x in names]
     }
     if table.has_seeds:
-        columns["seeds"] = [str(len(runs)) for runs in table.groups.values()]
+        cells_of["seeds"] = [str(len(runs)) for runs in table.groups.values()]
     final = f"final {metric_name(table.metric)}"
-    columns[final] = [final_cell(table, name) for name in names]
+    cells_of[final] = [final_cell(table, name) for name in names]
     if table.differences and not by:
-        columns[ranking.DIFFERENCE] = [difference_cell(table, name) for name in names]
+        cells_of[ranking.DIFFERENCE] = [difference_cell(table, name) for name in names]
     optional = [headers["epochs"], headers["seconds"], "steps", "seeds"]
     if {"predicted", *traffic.LINKS} & {*axes}:
         optional.append(headers["bytes"])
@@ -155,15 +156,17 @@ def of_costs(
             if axis == axes[0] and fault.startswith(PARTLY):
                 cells.append(fault)
                 optional = [x for x in optional if x != headers[axis]]
+            elif fault == UNKNOWN and costs.is_undefined(table.settings[name], axis):
+                cells.append(fault)
             else:
                 cells.append(cost_text(axis, mean, error if errors else math.nan))
-        columns[headers[axis]] = cells
+        cells_of[headers[axis]] = cells
     if "predicted" in axes and simulated.has_clock(table.runs):
-        of_clock = [*map(simulated.cells, table.groups.values())]
-        columns |= {x: [row[x] for row in of_clock] for x in simulated.OF_WAITING}
+        for column in columns.OF_WAITING:
+            cells_of[column.header] = [*map(column.cell, table.groups.values())]
         if any(run.summary.get("async") for run in table.runs):  # with real seconds
             optional = [x for x in optional if x != headers["seconds"]]
-            optional += simulated.OF_WAITING
+            optional += [column.header for column in columns.OF_WAITING]
     notes = [*_target_notes(table, axes), *ranking_notes(table, by)]
     if gains:
         baseline = baselines.of_rows(table)
@@ -174,12 +177,12 @@ def of_costs(
         elif baseline.details:
             notes.append(f"Gains are over {baseline.full_name}.")
         points = baselines.of_settings(table)[["gain", "gain_error"]].to_numpy()
-        columns[_gain_header(table, rename)] = [
+        cells_of[_gain_header(table, rename)] = [
             gain_text(gain, error if errors else math.nan) for gain, error in points
         ]
-    rows = zip(*columns.values(), strict=True)
+    rows = zip(*cells_of.values(), strict=True)
     return Sheet(
-        Table([*columns], rows, optional=[*optional, ranking.DIFFERENCE]),
+        Table([*cells_of], rows, optional=[*optional, ranking.DIFFERENCE]),
         notes,
     )
 
@@ -192,7 +195,12 @@ def _cost_headers(table: Standings) -> dict[str, str]:
 
 
 def _gain_header(table: Standings, rename: Callable[[str], str] = str) -> str:
-    cost = simulated.worded(table.question.cost, table.runs)
+    question = table.question
+    cost = simulated.worded(question.cost, table.runs)
+    if question.cost == "samples":
+        cost = costs.sample_unit(table.runs)
+    elif question.cost == "predicted" and question.axes.seconds_are_simulated:
+        cost = "seconds"
     return f"gain in {cost} over {rename(baselines.of_rows(table).name)}"
 
 
@@ -239,8 +247,8 @@ def cost_records(
         if table.question.until is not None:
             record[Appended("seeds that reach the target")] = reached[name]
         if simulated.has_clock(table.runs):
-            of_clock = simulated.means(table.groups[name])
-            record |= {Appended(x): of_clock[x] for x in simulated.OF_WAITING}
+            runs = table.groups[name]
+            record |= {Appended(x.header): x.mean(runs) for x in columns.OF_WAITING}
         records.append(record | field_record(table, name))
     return records
 
@@ -252,7 +260,7 @@ def _target_notes(table: Standings, axes: Collection[str]) -> list[str]:
         return ["No run ended with finite numbers."]
     subject = f"{costs.headers(table.runs)['steps'].capitalize()}, bytes and seconds"
     if {*axes} & {*traffic.COUNTS}:
-        subject = "Costs per worker"
+        subject = "Costs" if "samples" in axes else "Costs per worker"
     target = percent.mean_text(table.factor, table.target)
     rule = (
         f"{subject}: until the {metric_name(table.metric)} first reaches {target} at "

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from bagua_jax.experiments.runs import _fields
+from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 BASELINE = "gradient_allreduce"
@@ -198,8 +199,7 @@ def _common_epochs(runs: Mapping[str, Finished]) -> dict[str, str]:
     """Return each run's epochs; the same if they differ only by rounding to steps."""
     found, known = {}, []
     for name in sorted(runs, key=lambda name: -runs[name].settings["steps"]):
-        summary = runs[name].summary
-        step = (summary.get("epochs") or 0) / max(1, summary["steps"])
+        step = totals.per_step(runs[name], "epochs") or 0
         epochs = step * runs[name].settings["steps"]  # also if it has diverged
         known.append((epochs, step))
         same = next(x for x, own in known if abs(x - epochs) <= (own + step) / 2)

@@ -1,34 +1,22 @@
 """What reports show of runs whose config has a clock."""
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from bagua_jax.experiments._reports import traffic
-from bagua_jax.experiments._reports.curves import cumulative
-from bagua_jax.experiments._reports.terminal import human_bytes
 from bagua_jax.experiments.config import Conditions, ConfigError
-from bagua_jax.experiments.config._timeline import SECONDS
 from bagua_jax.experiments.runs import _series
+from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 
 _POINTS = 500  # of a curve that has a value in every step
-_FORMATS: dict[str, Callable[[float], str]] = {
-    "simulated s": lambda x: f"{x:,.0f}" if x >= 100 else f"{x:.3g}",
-    "total uplink": human_bytes,
-    "total downlink": human_bytes,
-    "mean staleness": "{:.1f}".format,
-    "unused jobs": "{:.1%}".format,
-}
-COLUMNS = [*_FORMATS]
-OF_WAITING = COLUMNS[-2:]
 TOTALS = "Totals are of all workers and the whole run."
 
 
 def has_clock(runs: Iterable[Finished]) -> bool:
     """Return whether some run has simulated seconds."""
-    return any(SECONDS in run.summary for run in runs)
+    return any(map(totals.has_clock, runs))
 
 
 def worded(text: str, runs: Iterable[Finished]) -> str:
@@ -46,11 +34,6 @@ def require_no_clock(config: Conditions | None) -> None:
         )
 
 
-def seconds(run: Finished) -> np.ndarray:
-    """Return the time after 0, 1, 2, ... steps."""
-    return _series.curve(run.metrics, SECONDS)[1]
-
-
 def at_equal_times(
     runs: Sequence[Finished], key: str
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
@@ -61,7 +44,10 @@ def at_equal_times(
     config = runs[0].run
     assert config.seconds is not None
     curves = [_series.curve(run.metrics, key) for run in runs]
-    times = [seconds(run)[steps] for run, (steps, _) in zip(runs, curves, strict=True)]
+    times = [
+        totals.simulated_seconds(run)[steps]
+        for run, (steps, _) in zip(runs, curves, strict=True)
+    ]
     interval = config.seconds / _POINTS
     if key.startswith(("eval/", "consensus/")):  # exact at multiples of eval_every
         interval = math.ceil(interval / config.eval_every) * config.eval_every
@@ -77,40 +63,6 @@ def at_equal_times(
     points = [np.array(curve)[:, k] for curve, k in zip(curves, newest, strict=True)]
     steps, values = np.stack(points, 1)
     return at, steps, values
-
-
-def numbers(run: Finished) -> dict[str, float]:
-    """Return the values of :data:`COLUMNS`; NaN if one is unknown."""
-    summary = run.summary
-
-    def total(link: str) -> float:
-        bits = traffic.link_bits(run, link)
-        if not bits:
-            return math.nan
-        return run.run.workers * float(cumulative(summary["steps"], bits)) / 8
-
-    values = (
-        summary.get(SECONDS, math.nan),
-        total("uplink"),
-        total("downlink"),
-        summary.get("clock/staleness_mean", math.nan),
-        summary.get("clock/unused_jobs", math.nan) / summary.get("clock/jobs", 1),
-    )
-    return dict(zip(COLUMNS, values, strict=True))
-
-
-def means(runs: Sequence[Finished]) -> dict[str, float]:
-    """Average :func:`numbers` over the seeds of a setting."""
-    rows = [*map(numbers, runs)]
-    return {name: float(np.mean([row[name] for row in rows])) for name in COLUMNS}
-
-
-def cells(runs: Sequence[Finished]) -> dict[str, str]:
-    """Format :func:`means`."""
-    return {
-        name: "-" if math.isnan(x) else _FORMATS[name](x)
-        for name, x in means(runs).items()
-    }
 
 
 def notes(runs: Sequence[Finished]) -> list[str]:
@@ -137,7 +89,9 @@ def notes(runs: Sequence[Finished]) -> list[str]:
         )
     unheard: dict[str, set[int]] = {}
     for run in runs:
-        unheard.setdefault(run.label, set()).add(run.summary["clock/unheard_workers"])
+        unheard.setdefault(run.label, set()).add(
+            int(totals.of_clock(run, "unheard_workers") or 0)
+        )
     spans = [
         f"{' to '.join(map(str, sorted({min(counts), max(counts)})))} in {label}"
         for label, counts in unheard.items()

@@ -24,6 +24,7 @@ from bagua_jax.experiments._reports.grid import (
 )
 from bagua_jax.experiments._reports.pipeline import FINAL, SCORE, Pipeline, to_target
 from bagua_jax.experiments._reports.question import Question
+from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 
 if TYPE_CHECKING:
@@ -490,7 +491,8 @@ class Standings:
 
 
 def _bytes_per_step(run: Finished) -> float:
-    return (run.summary["wire"] or {}).get("bytes_per_worker", 0)
+    sent = totals.in_program(run.summary)
+    return sent.steady if sent else 0
 
 
 def best_of_each(groups: Mapping[str, Sequence[Finished]], metric: str) -> set[str]:

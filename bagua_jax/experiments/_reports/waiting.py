@@ -1,61 +1,14 @@
-"""When the workers of a run communicate, and who waits for whom."""
+"""Who waits for whom, when the workers of a run communicate."""
 
-import dataclasses
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
 from bagua_jax import wire
-from bagua_jax.experiments.config import Run
-from bagua_jax.experiments.runs._accounting import _timetable
+from bagua_jax.experiments.runs._accounting.messages import Kind
 from bagua_jax.wire.base import PAIRWISE
-
-
-@dataclasses.dataclass(frozen=True)
-class Kind:
-    """A kind of step.
-
-    Attributes:
-        sent: its collectives, in the mean.
-        chance: the probability of its exchange, if a coin decides that.
-    """
-
-    sent: wire.WireCount
-    chance: float = 1.0
-
-
-def steps_of(summary: Mapping[str, Any], run: Run) -> tuple[list[Kind], np.ndarray]:
-    """Return the kinds of a run's steps, and the kind of each step, [steps]."""
-    if records := _timetable.records(summary):
-        table = summary[_timetable.KEY]
-        rounds = table.get("rounds", [1] * len(records))
-        kinds = [
-            Kind(wire.WireCount.from_records(own), min(1, x or 1))
-            for own, x in zip(records, rounds, strict=True)
-        ]
-        return kinds, _timetable.order_of(table)[: run.steps]
-    facts = summary["wire"]
-    warmup, every = facts["warmup_steps"], _even_period(summary, run)
-    last = [x | {"weight": every * x["weight"]} for x in facts["collectives"]]
-    order = (np.arange(1 - warmup, run.steps + 1 - warmup) % every == 0).astype(int)
-    order[:warmup] = 2
-    records = [], last, facts["warmup_collectives"]
-    return [Kind(wire.WireCount.from_records(own)) for own in records], order
-
-
-def _even_period(summary: Mapping[str, Any], run: Run) -> int:
-    """Return the steps between exchanges; runs before 0.11 have no timetable."""
-    facts = summary["wire"]
-    if all(x["weight"] >= 1 for x in facts["collectives"]):
-        return 1
-    stated = run.algorithm.arguments.get("local_steps") or 1
-    rounds = (summary.get("rounds") or 0) - facts["warmup_steps"]
-    if rounds <= 0:
-        return stated
-    return max(stated, round((summary["steps"] - facts["warmup_steps"]) / rounds))
 
 
 def ends(

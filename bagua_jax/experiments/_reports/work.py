@@ -4,6 +4,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from bagua_jax.experiments.config import Conditions
+from bagua_jax.experiments.runs._accounting import messages, totals
 from bagua_jax.experiments.runs.finished import Finished
 
 
@@ -66,9 +67,7 @@ def of_configs(
 def of_runs(runs: Mapping[str, Finished]) -> Work:
     """Compare the finished runs whose time can be predicted."""
     timed = {
-        name: run
-        for name, run in runs.items()
-        if run.run and "collectives" in (run.summary["wire"] or ())
+        name: run for name, run in runs.items() if messages.of(run.summary, run.run)
     }
     # Epochs also count a method's second gradients, so the largest size is right.
     size = max(map(_size_of_data, timed.values()), default=0)
@@ -89,6 +88,6 @@ def _has_batches(run: Conditions) -> bool:
 
 def _size_of_data(run: Finished) -> float:
     """Return the training samples that a run's epochs imply; 0 if they do not."""
-    epochs = run.summary.get("epochs")
+    epochs = totals.at_end(run, "epochs")
     read = samples(run.run, 0) * run.run.taking * run.summary["steps"]
     return read / epochs if epochs else 0

@@ -1,6 +1,5 @@
 """Read finished runs from their folders, to compare, plot and study them."""
 
-import math
 import operator
 from collections.abc import Iterable
 from pathlib import Path
@@ -13,7 +12,7 @@ from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run, _keywords
 from bagua_jax.experiments.config.messages import RunError, unknown
 from bagua_jax.experiments.runs import _fields, _series, _undefined
-from bagua_jax.experiments.runs._accounting import _origins, _timetable
+from bagua_jax.experiments.runs._accounting.base import FROM_FILE
 from bagua_jax.experiments.runs._files import (
     corrections,
     format_1,
@@ -34,10 +33,6 @@ if TYPE_CHECKING:
     from bagua_jax.experiments.runs._trained import Trained
 
 __all__ = ["FROM_FILE", "Finished", "flat", "frame", "load", "read", "read_as"]
-
-
-FROM_FILE = "file"
-"""Value of the setting ``where`` for learning curves of other programs."""
 
 
 class Finished(NamedTuple):
@@ -279,8 +274,9 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
         ``bytes``, ``uplink_bytes`` and ``downlink_bytes``: a worker's traffic up to
         that step, spread evenly over each whole round if rounds repeat. With a server
         only the two links apply. The last are ``rounds_so_far``, ``epochs_so_far``, the
-        measured ``seconds_so_far``, and ``diverged``, which is true in all rows of a
-        run that has diverged.
+        measured ``seconds_so_far``, ``diverged``, which is true in all rows of a run
+        that has diverged, and ``samples``: those of all workers so far, or their
+        tokens for a built-in text task. A cost that is not counted is missing.
 
         If an algorithm is its own optimizer, ``optimizer.learning_rate`` has its rate,
         and the other columns of ``optimizer`` are empty.
@@ -301,13 +297,12 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
         if len({repr(row[key]) for row in fields if key in row}) > 1:
             values = pandas.Series([row.get(key) for row in fields])
             table[key] = values.repeat([len(run.metrics) for run in runs]).array
-    for name in "bytes", "uplink_bytes", "downlink_bytes":
-        table[name] = [total for run in runs for total in _traffic(run, name)]
-    progress = [*map(_progress, runs)]
-    for name in "rounds", "epochs", "seconds":
-        table[f"{name}_so_far"] = np.concatenate([[], *(x[name] for x in progress)])
+    costs = [*map(_costs, runs)]
+    for name in _COSTS:
+        table[name] = np.concatenate([[], *(of_run[name] for of_run in costs)])
     has_diverged = np.array([run.summary.get("diverged") for run in runs], bool)
     table["diverged"] = has_diverged.repeat([len(run.metrics) for run in runs])
+    table["samples"] = table.pop("samples")  # released columns keep their places
     return table
 
 
@@ -317,26 +312,23 @@ def _used(settings: dict[str, Any]) -> dict[str, Any]:
     return dict.fromkeys(settings) | used | _fields.with_one_rate(used)
 
 
-def _progress(run: Finished) -> dict[str, np.ndarray]:
-    """Return the rounds, epochs and seconds up to each record; NaN if unknown."""
-    summary = run.summary
+_COSTS = (
+    *("bytes", "uplink_bytes", "downlink_bytes"),
+    *("rounds_so_far", "epochs_so_far", "seconds_so_far", "samples"),
+)
+
+
+def _costs(run: Finished) -> dict[str, np.ndarray]:
+    """Return each of :data:`_COSTS` up to each record; NaN if it is not counted."""
+    from bagua_jax.experiments.runs._accounting import totals  # it imports jax
+
     steps = np.array([record["step"] for record in run.metrics])
-    last = max(1, summary.get("steps", 1))
-    rounds, epochs = np.array([summary.get("rounds"), summary.get("epochs")], float)
-    if run.settings.get("local_epochs"):
-        rounds = steps
-    elif "rounds" in (table := summary.get(_timetable.KEY, {})):
-        rounds = _timetable.totals(table, table["rounds"])[steps.astype(int)]
-    else:
-        warmup = min(last, (summary.get("wire") or {}).get("warmup_steps", 0))
-        rounds = np.interp(steps, [0, warmup, last], [0, warmup, rounds])
-    ends = [0, *(stretch["step"] for stretch in run.timing)]
-    took = np.cumsum([0.0, *(stretch["seconds"] for stretch in run.timing)])
-    return {
-        "rounds": rounds,
-        "epochs": epochs * steps / last,
-        "seconds": np.interp(steps, ends, took if run.timing else [math.nan]),
-    }
+    axes = totals.axes(run) | {"bytes": totals.of_worker(run) or totals.undefined}
+    costs = {}
+    for name in _COSTS:
+        axis = axes.get(name.partition("_")[0], totals.undefined)
+        costs[name] = axis(steps) / (8 if name.endswith("link_bytes") else 1)
+    return costs
 
 
 def _with_settings(runs: list[Finished]) -> "pandas.DataFrame":
@@ -356,20 +348,3 @@ def _with_settings(runs: list[Finished]) -> "pandas.DataFrame":
     )
     columns = dict(settings.items()) | dict(records.items())
     return pandas.DataFrame({name: columns[name] for name in order})
-
-
-def _traffic(run: Finished, name: str) -> list[float]:
-    """Return a worker's bytes up to each record; NaN if they were not counted."""
-    steps = [record["step"] for record in run.metrics]
-    recorded = _origins.recorded_totals(run.summary, name.removesuffix("_bytes"))
-    if recorded is not None:
-        return recorded[steps].tolist()
-    if name in (table := run.summary.get(_timetable.KEY, {})):
-        return _timetable.totals(table, table[name])[steps].tolist()
-    facts = run.summary | (run.summary.get("wire") or {})
-    steady = facts.get(f"{name}_per_worker")
-    early = facts.get(f"warmup_{name}_per_worker")
-    if steady is None or early is None:
-        return [math.nan] * len(run.metrics)
-    warmup = facts.get("warmup_steps", run.settings.get("algorithm.warmup_steps")) or 0
-    return [min(k, warmup) * early + max(0, k - warmup) * steady for k in steps]

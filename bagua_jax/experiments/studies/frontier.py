@@ -17,11 +17,11 @@ import numpy as np
 
 from bagua_jax import network, wire
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments._reports import traffic
 from bagua_jax.experiments._reports.curves import cumulative
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments.config import catalog, sweep
 from bagua_jax.experiments.config.messages import ConfigError, RunError
+from bagua_jax.experiments.runs._accounting import messages
 from bagua_jax.experiments.runs._training import devices
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.studies import _untuned, articles
@@ -141,9 +141,7 @@ def race(
     }
     usual = chosen[_REFERENCE][0]
     if in_bfloat16:
-        usual = usual._replace(
-            summary={"wire": traffic.scaled(usual.summary["wire"], 0.5)}
-        )
+        usual = usual._replace(summary=messages.scaled(usual.summary, 0.5))
     for label, runs in chosen.items():
         reference = np.mean(taken[_REFERENCE])
         found[label] = {"tokens": (reference / taken[label]).tolist()}

@@ -15,6 +15,7 @@ import optax
 from bagua_jax._internal import precision
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.tasks import _chunks
+from bagua_jax.experiments.tasks._tokens import with_tokens
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.corpus import Corpus, read_corpus
 from bagua_jax.experiments.tasks.data import Data, generator
@@ -273,7 +274,8 @@ def verses() -> Task:
         test, _ = read(sorted(held_out))
         some = np.linspace(0, len(test["length"]) - 1, 128).astype(int)
         test = {name: values[some] for name, values in test.items()}
-        return Data(train, labels, test, lengths=train["length"])
+        lengths = train["length"]
+        return with_tokens(Data(train, labels, test, lengths), lengths)
 
     def weight(batch):
         return batch["length"].sum()
@@ -356,7 +358,7 @@ def _next_token_task(
         train, labels = windows({*range(len(corpus.sections))} - {*held_out})
         test, _ = windows(held_out)
         test = test[np.linspace(0, len(test) - 1, num_test).astype(int)]
-        return Data({"text": train}, labels, {"text": test})
+        return with_tokens(Data({"text": train}, labels, {"text": test}), window)
 
     evaluate = _chunks.Chunked(
         token_losses,

@@ -25,8 +25,13 @@ EXPECTED = "expected"  # from the stated shares of branches
 
 
 def packed(sizes: np.ndarray) -> str:
-    """Write the bytes of many steps as a short text."""
+    """Write the costs of many steps as a short text."""
     return base64.b64encode(zlib.compress(sizes.astype("<f8").tobytes())).decode()
+
+
+def unpacked(text: str) -> np.ndarray:
+    """Undo :func:`packed`."""
+    return np.frombuffer(zlib.decompress(base64.b64decode(text)), "<f8")
 
 
 def by_step(summary: Mapping[str, Any]) -> dict[str, str]:
@@ -44,6 +49,6 @@ def recorded_totals(summary: Mapping[str, Any], link: str) -> np.ndarray | None:
     text = by_step(summary).get(link)
     if text is None:
         return None
-    sizes = np.frombuffer(zlib.decompress(base64.b64decode(text)), "<f8")
+    sizes = unpacked(text)
     factor = summary[f"{link}_bytes_per_worker"] / (sizes.mean() or 1)
     return factor * np.r_[0, sizes.cumsum()]

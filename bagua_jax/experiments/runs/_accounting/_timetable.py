@@ -50,6 +50,16 @@ def totals(table: Mapping[str, Any], costs: Sequence[float]) -> np.ndarray:
     return exact
 
 
+def totals_in(summary: Mapping[str, Any], costs: Sequence[float]) -> np.ndarray | None:
+    """Return :func:`totals` for a summary's timetable; ``None`` without costs."""
+    return totals(summary[KEY], costs) if costs else None
+
+
+def by_kind(summary: Mapping[str, Any], cost: str) -> list[float]:
+    """Return a stored cost of each kind of step; empty if the summary has none."""
+    return summary.get(KEY, {}).get(cost, [])
+
+
 def records(summary: Mapping[str, Any]) -> list[list[dict[str, Any]]]:
     """Return the records of the collectives that each kind of step runs."""
     return [

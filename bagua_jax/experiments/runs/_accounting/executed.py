@@ -79,6 +79,16 @@ def with_timetable(
     return facts | {_timetable.KEY: table}
 
 
+def before_training(
+    sent: Mapping[str, Any], text: str | None, run: Run, task: Task, params: Any
+) -> dict[str, Any]:
+    """Return the traffic between peers that a summary will have, given its means."""
+    summary = {"wire": sent}
+    if all(x["weight"] >= 1 for x in sent.get("collectives", ())):
+        return summary
+    return with_timetable(summary, text, run, task, params, range(run.steps))
+
+
 def _weighted(records: Sequence[dict[str, Any]], weights: np.ndarray) -> wire.WireCount:
     pairs = zip(records, weights.tolist(), strict=True)
     return wire.WireCount.from_records(x | {"weight": weight} for x, weight in pairs)

@@ -1,24 +1,18 @@
-"""The bytes and the epochs of a server's clients."""
+"""The bytes of a server's clients."""
 
 import math
 from typing import Any
 
-import numpy as np
-
 from bagua_jax.experiments._data import cohorts
-from bagua_jax.experiments._data.feed import Feed
-from bagua_jax.experiments.config import Run, _building, _rounds, _server, catalog
+from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.runs._accounting import _timetable
-from bagua_jax.experiments.runs._accounting.links import link_facts, work_facts
 from bagua_jax.experiments.runs._federated.moved import Moved, moved_fields
 from bagua_jax.experiments.runs._federated.parts import (
     size_of,
 )
 from bagua_jax.experiments.runs._federated.roles import (
     Roles,
-    find,
 )
-from bagua_jax.experiments.runs._training.needs import model_shapes
 from bagua_jax.experiments.runs._training.step import model_state
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.wire._links import Parts
@@ -79,15 +73,6 @@ def links(roles: Roles, task: Task, messages: dict[str, Any]) -> dict[str, Any]:
     return of_population(roles.run, facts)
 
 
-def before_training(run: Run, task: Task) -> dict[str, Any]:
-    """Return the ``link_parts`` that a run's summary will have."""
-    run = _building.endless(run)
-    facts = link_facts(_server.of_cohort(run), task, model_shapes(run, task))
-    if _server.has_server(run):
-        facts = links(find(run, task), task, facts)
-    return facts["link_parts"]
-
-
 def _downlink(roles: Roles, messages: Parts, moved: Moved) -> Parts:
     """Return what a returning client gets, given the messages of one round."""
     model = size_of(roles.shapes.params)
@@ -104,24 +89,3 @@ def _downlink(roles: Roles, messages: Parts, moved: Moved) -> Parts:
 
 def _is_at_least(a: float, b: float) -> bool:
     return a > b or math.isclose(a, b)
-
-
-def epochs(run: Run, task: Task, data: Feed, rounds: int) -> float | None:
-    """Count the passes over all samples in ``local_epochs`` with second gradients."""
-    entry = catalog.entry(run.algorithm.name)
-    params = model_shapes(run, task)
-    one, two = (
-        work_facts(_rounds.with_steps(run, entry, steps), task, params)[:2]
-        for steps in (1, 2)
-    )
-    if None in (*one, *two):
-        return None
-    last = np.array(one, float)  # batch gradients and full gradients
-    local = 2 * np.array(two, float) - last
-    samples = 0.0
-    for number in range(rounds):
-        who = cohorts.of_round(data.run, number, data.first)
-        steps = data.local_steps(who)
-        batches, wholes = (np.outer(steps - 1, local) + last).T
-        samples += data.sizes[who] @ (run.local_epochs * batches / steps + wholes)
-    return float(samples / data.sizes.sum())

@@ -15,16 +15,13 @@ from bagua_jax.experiments.config import (
     Run,
     _building,
     _participation,
-    _server,
 )
 from bagua_jax.experiments.config._timeline import Timeline
 from bagua_jax.experiments.config._waiting import Buffer
-from bagua_jax.experiments.runs._accounting import server
-from bagua_jax.experiments.runs._accounting.links import link_facts, work_facts
+from bagua_jax.experiments.runs._accounting.counted import Costs
 from bagua_jax.experiments.runs._clock import limits
 from bagua_jax.experiments.runs._clock.link import Links
 from bagua_jax.experiments.runs._clock.speeds import Speeds
-from bagua_jax.experiments.runs._training.needs import model_shapes
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks.data import generator
 from bagua_jax.virtual._waiting import SECOND, Update, with_a_server
@@ -81,16 +78,14 @@ def _travel(run: Run, task: Task) -> int:
     links = Links(run)
     if not links.take_time:
         return 0
-    if run.algorithm.arguments.get("warmup_steps"):
-        facts = link_facts(_server.of_cohort(run), task, model_shapes(run, task))
-        if facts["warmup_uplink_bytes_per_worker"] != facts["uplink_bytes_per_worker"]:
-            raise ConfigError(
-                f"link: all jobs of a server need the same bytes, and {run.label} "
-                "sends others in its warm-up. Write warmup_steps: 0, or remove link."
-            )
-    parts = server.before_training(run, task)
-    cohort = _server.of_cohort(_building.endless(run))
-    per_step = work_facts(cohort, task, model_shapes(run, task))[2]
+    costs = Costs(_building.endless(run), task)
+    if run.algorithm.arguments.get("warmup_steps") and costs.warmup_sends_others():
+        raise ConfigError(
+            f"link: all jobs of a server need the same bytes, and {run.label} "
+            "sends others in its warm-up. Write warmup_steps: 0, or remove link."
+        )
+    parts = costs.link_parts()
+    per_step = costs.work()[2]
     if per_step is None or not {*_WAYS} <= parts.keys():
         raise links.unknown()
     rounds = max(1, round(per_step * _building.period(run), 4))

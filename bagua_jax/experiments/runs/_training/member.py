@@ -403,7 +403,7 @@ class Member:
             self.before,
             self._task,
             program,
-            self.source(self._task).feed,
+            self.source(self._task),
             self.population,
             self._journals,
             self.grid,

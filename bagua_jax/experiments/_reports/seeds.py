@@ -8,8 +8,11 @@ from typing import Any
 
 import numpy as np
 
+from bagua_jax.experiments.config import Conditions
+from bagua_jax.experiments.config._fields import having
 from bagua_jax.experiments.runs import _fields
 from bagua_jax.experiments.runs._accounting import totals
+from bagua_jax.experiments.runs._listed import Listed
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 BASELINE = "gradient_allreduce"
@@ -52,7 +55,8 @@ def grouped(runs: Sequence[Finished]) -> dict[str, list[Finished]]:
 
     Returns:
         The runs of each group, by name. Labels keep the order of their first runs;
-        groups of one label are sorted by the numbers in their names.
+        groups of one label are sorted by the numbers in their names, unless a config
+        has listed them.
     """
     groups: dict[str, list[Finished]] = {}
     times: Counter[str] = Counter()
@@ -72,7 +76,9 @@ def grouped(runs: Sequence[Finished]) -> dict[str, list[Finished]]:
     labels = list(dict.fromkeys(run.label for run in runs))
 
     def sort_key(name: str) -> tuple[Any, ...]:
-        return labels.index(found[name][0].label), natural_order(name)
+        first = found[name][0]
+        within = [] if isinstance(first, Listed) else natural_order(name)
+        return labels.index(first.label), within
 
     return {name: found[name] for name in sorted(found, key=sort_key)}
 
@@ -120,9 +126,7 @@ def differences(settings: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     return [{k: own[k] for k in changing if k in own} for own in settings]
 
 
-_TUNED = ("algorithm", "optimizer", "batch_size", "accumulate", "compute", "on_nan")
-_TUNED += ("clip_before", "clip_after", "where", "overlap", "background")
-_TUNED += ("eval_every", "eval_workers")
+_TUNED = "algorithm", "optimizer", *having(Conditions, "tuned")
 """Fields among whose values the best is chosen. All others define the problem."""
 
 

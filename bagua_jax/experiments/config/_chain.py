@@ -1,6 +1,10 @@
 """What stands around a run's algorithm on one worker: clipping and the optimizer.
 
-Every loop takes its transform from here, so a new field of the config is applied once.
+A gradient reaches the optimizer by one of three routes: ``around`` in the usual step,
+also with a clock; ``local_update`` with ``local_epochs``; and ``alone`` in the worker
+of `async`. All call ``prepare``, so a field that needs no key and no state is applied
+once, there. Any other field must be applied on each route, or be refused for it.
+``tests/experiments/test_fields.py`` checks that for every field.
 """
 
 import dataclasses

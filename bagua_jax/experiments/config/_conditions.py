@@ -125,15 +125,15 @@ class Conditions:
     task: str = setting(identifies=True)
     text: str = _later("", identifies=False)  # this and the next become part of `task`
     tokenizer: str = _later("", identifies=False)
-    workers: int = setting(8, (1, _MAX_CLIENTS), identifies=True)
+    workers: int = setting(8, (1, _MAX_CLIENTS), identifies=True, per_entry=True)
     participation: int | float | str | None = _later(None, identifies="if set")
     per_node: int = setting(1, (1, _MAX_WORKERS), identifies="if set")
     where: Literal["simulate", "devices", "processes"] = setting(
-        "simulate", identifies=True
+        "simulate", identifies=True, tuned=True
     )
     placement: str = setting("", identifies=False, optional=True)
-    overlap: bool = setting(False, identifies="if set", optional=True)
-    background: bool = _later(False, identifies="if set")
+    overlap: bool = setting(False, identifies="if set", tuned=True, optional=True)
+    background: bool = _later(False, identifies="if set", tuned=True)
     heartbeat_seconds: int | None = _later(None, (1, 86_400), identifies=False)
     sharding: str = setting("iid", identifies=True)
     steps: int = setting(Default(200), COUNT, identifies=True)
@@ -148,19 +148,27 @@ class Conditions:
     client_optimizer: Literal["reset", "keep"] | None = _later(
         None, identifies="if set"
     )
-    batch_size: int | Literal["full"] = setting(32, COUNT, identifies=True)
-    accumulate: int = setting(1, COUNT, identifies="if set")
-    compute: Literal["float32", "bfloat16", "float64"] = setting(
-        "float32", identifies="if set"
+    batch_size: int | Literal["full"] = setting(
+        32, COUNT, identifies=True, tuned=True, per_entry=True
     )
-    clip_before: float | None = setting(None, POSITIVE, identifies="if set")
-    clip_after: float | None = setting(None, POSITIVE, identifies="if set")
+    accumulate: int = setting(1, COUNT, identifies="if set", tuned=True, per_entry=True)
+    compute: Literal["float32", "bfloat16", "float64"] = setting(
+        "float32", identifies="if set", tuned=True
+    )
+    clip_before: float | None = setting(
+        None, POSITIVE, identifies="if set", tuned=True, per_entry=True
+    )
+    clip_after: float | None = setting(
+        None, POSITIVE, identifies="if set", tuned=True, per_entry=True
+    )
     seed: int = setting(0, (0, MAX_COUNT), identifies=True)
-    eval_every: int | float = setting(Default(50), COUNT, identifies=True)
-    eval_workers: bool = _later(True, identifies="if set")
+    eval_every: int | float = setting(Default(50), COUNT, identifies=True, tuned=True)
+    eval_workers: bool = _later(True, identifies="if set", tuned=True)
     checkpoint_every: int = setting(Default(50), COUNT, identifies=False)
     check_replicas_every: int = setting(50, COUNT, identifies=False)
-    on_nan: Literal["stop", "skip", "drop"] = setting("stop", identifies="if set")
+    on_nan: Literal["stop", "skip", "drop"] = setting(
+        "stop", identifies="if set", tuned=True
+    )
     keep_checkpoints: int = setting(2, COUNT, identifies=False)
     track: str = setting("", identifies=False, optional=True)
     output: str = setting("runs", identifies=False)

@@ -39,6 +39,8 @@ def setting(
     within: tuple[float, float] | None = None,
     *,
     identifies: bool | Literal["if set"],
+    tuned: bool = False,
+    per_entry: bool = False,
     optional: bool = False,
     kw_only: bool = False,
 ) -> Any:
@@ -49,11 +51,26 @@ def setting(
         within: its smallest and largest value.
         identifies: whether it determines the results of a run, and so its folder. A new
             field does so only ``"if set"``, so that older runs keep their folders.
+        tuned: whether reports choose the best of its values. Otherwise it defines the
+            problem, and each value has its own best setting.
+        per_entry: whether an entry of ``algorithms`` may have its own value.
         optional: whether a stored config leaves it out if it has its default.
         kw_only: as in ``dataclasses.field``; true for a new field.
     """
     facts = {"within": within, "identifies": identifies, "optional": optional}
+    facts |= {"tuned": tuned, "per_entry": per_entry}
     return field(default=default, kw_only=kw_only, metadata=facts)
+
+
+def having(kind: type, quality: Literal["tuned", "per_entry"]) -> tuple[str, ...]:
+    """Return the names of the fields of a config for which an option of theirs is true.
+
+    Example:
+        >>> from bagua_jax.experiments.config import Conditions
+        >>> having(Conditions, "per_entry")[:2]
+        ('workers', 'batch_size')
+    """
+    return tuple(f.name for f in dataclasses.fields(kind) if f.metadata.get(quality))
 
 
 def require_ranges(

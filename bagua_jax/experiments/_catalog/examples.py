@@ -461,12 +461,16 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
     ),
 }
 
+_FOR_SHORT_RUNS = dict.fromkeys(("signum", "distributed_lion"), {"learning_rate": 1e-3})
+"""Values that `bagua-jax list` suggests in place of the papers'; the bytes stay."""
+
 
 def _options(name: str) -> dict[str, Any]:
     """Return the first example's arguments, except those that a config supplies."""
     first, *_ = EXAMPLES.get(name, (Example(),))
     supplied = REGISTRY[name]._declared.takes
-    return {k: x for k, x in first.options.items() if k not in supplied}
+    options = {**first.options, **_FOR_SHORT_RUNS.get(name, {})}
+    return {k: x for k, x in options.items() if k not in supplied}
 
 
 def _as_entry(name: str, without: Collection[object] = ()) -> str:

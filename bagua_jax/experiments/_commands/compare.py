@@ -16,11 +16,17 @@ if TYPE_CHECKING:
 
 def main(command: CompareCommand) -> int:
     """Read the runs, and compare them."""
+    from bagua_jax.experiments._commands import config_runs
+    from bagua_jax.experiments._reports import earlier
+
     if not command.runs:
-        raise ConfigError("compare: name the folders of runs, such as runs/demo.")
-    first = command.runs[0]
-    folder = first if first.is_dir() else first.parent
-    execute(command, base.read_runs(command.runs), folder)
+        raise ConfigError(
+            "compare: name the folders of runs, such as runs/demo, or a config."
+        )
+    given = config_runs.read(command.runs)
+    _, comparisons = execute(command, given.runs, given.folder)
+    if displaced := [x for each in comparisons for x in each.displacements]:
+        base.warn(earlier.warning(displaced, "bagua-jax compare {}"))
     return 0
 
 

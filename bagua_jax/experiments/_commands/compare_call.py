@@ -14,14 +14,17 @@ import numpy as np
 
 from bagua_jax._internal.system import local_folders
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments._commands import base, idle_flags, process
 from bagua_jax.experiments._commands import compare as compare_command
+from bagua_jax.experiments._commands import config_runs, idle_flags, process
 from bagua_jax.experiments._commands.compare import CompareCommand
 from bagua_jax.experiments._commands.compared import Compared
+from bagua_jax.experiments._reports import earlier
 from bagua_jax.experiments._reports.costs import SPANS
 from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments.config import _keywords, check_value
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
+from bagua_jax.experiments.runs._listed import Listed
+from bagua_jax.experiments.runs._loaded import Loaded
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -43,8 +46,9 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> Compared:
     in the same folders are left out.
 
     Args:
-        runs: results of :func:`run` or :func:`load`. As for the command, a path stands
-            for the runs below it, or for a learning curve of another program.
+        runs: results of :func:`run` or :func:`load`. As for the command, the path or
+            name of a config stands for exactly its runs, in its order. Any other path
+            stands for all runs below it, or for a learning curve of another program.
         **options: the flags of ``bagua-jax compare --help``. ``best=True`` keeps the
             best setting of each algorithm, and ``until=1e-3`` is the value of
             ``metric`` whose cost is compared. ``table="bits.tex"`` and
@@ -70,6 +74,11 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> Compared:
 
     Raises:
         ConfigError: if there is no run, or an option is unknown or not valid.
+        RunError: if a config has no finished run.
+
+    Warns:
+        UserWarning: if runs of a config are missing, or if an earlier run of a folder
+            is shown in place of a current one.
 
     Example::
 
@@ -89,8 +98,6 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> Compared:
             f"{[type(x).__name__ for x in sources[:3]]}. Pass the result of "
             "experiments.run; join two with +."
         )
-    first = found[0].folder.parent if found else paths[0]
-    folder = first.parent if first.is_file() else first
     with process.borrowed(warnings.showwarning):
         try:
             command = _command_of(paths, options)
@@ -99,8 +106,18 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> Compared:
                 warn(f"experiments.compare: {sentence}")
             for line in sameness.cautions(found):
                 warn(line)
-            found += base.read_runs(paths) if paths else []
-            return Compared(*compare_command.execute(command, _distinct(found), folder))
+            chosen = {x.folder for x in found if not isinstance(runs, Loaded)}
+            given = config_runs.read(paths, warn) if paths else None
+            folder = given.folder if given and not found else found[0].folder.parent
+            found += given.runs if given else []
+            kept, comparisons = compare_command.execute(
+                command, _distinct(found), folder
+            )
+            displaced = [x for each in comparisons for x in each.displacements]
+            if displaced := [x for x in displaced if x.earlier.folder not in chosen]:
+                warn(earlier.warning(displaced, "experiments.compare({!r}, ...)"))
+            kept = [Finished(*x) if isinstance(x, Listed) else x for x in kept]
+            return Compared(kept, comparisons)
         except ConfigError as error:
             error.args = (f"experiments.compare: {error}",)
             raise

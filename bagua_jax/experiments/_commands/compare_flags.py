@@ -38,8 +38,9 @@ class CompareCommand:
     Each task has its own table and figure.
 
     Attributes:
-        runs: Folders of runs or of experiments, such as runs/demo. Learning curves of
-            other programs are read from CSV, JSON and TensorBoard files.
+        runs: A config, for exactly its runs, with its sweep and in its order. Or
+            folders such as runs/demo, for all runs in them. Learning curves of other
+            programs are read from CSV, JSON and TensorBoard files.
         against: Horizontal axes of the figure. `bytes` are sent between peers; `uplink`
             and `downlink` are a worker's bits to and from a server, as papers count.
             `rounds` are exchanges that each need the one before. `samples` are those of
@@ -70,7 +71,7 @@ class CompareCommand:
             instead of the best value that all runs reached. `end` shows the totals and
             their gains; `epoch`, `round` and `step` show the mean costs of one.
         figure: File for the figure: PNG, SVG or PDF. By default compare.png in the
-            first folder. Figures of further tasks are numbered.
+            first runs' folder. Figures of further tasks are numbered.
         every: Draw every setting. By default, a figure with more than eight settings
             shows only the best learning rates.
         best: Keep only the best setting of each algorithm, in tables and figures. If

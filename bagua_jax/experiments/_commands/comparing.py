@@ -10,6 +10,7 @@ from bagua_jax.experiments._reports import (
     clock,
     costs,
     direction,
+    earlier,
     effect_tables,
     effects,
     export,
@@ -98,6 +99,15 @@ class Comparison:
             *details,
             *self.figure.titles,
         ]
+
+    @property
+    def displacements(self) -> list[earlier.Displacement]:
+        """The earlier settings that a table or the figure has in place of others."""
+        if self.kept is not self.table:
+            return earlier.displacements(self.table, self.kept.settings)
+        if self._question.has_curves:  # of many settings, the figure has the best
+            return earlier.displacements(self.table.with_subjects(), self.figure.curves)
+        return []
 
     # --- tables ---
 

@@ -18,9 +18,10 @@ class ReportCommand:
     and machines of all runs.
 
     Attributes:
-        runs: Folders of runs or of experiments, such as runs/demo. Learning curves of
-            other programs are read from CSV, JSON and TensorBoard files.
-        html: File to write. By default report.html in the first folder.
+        runs: A config, for exactly its runs, with its sweep and in its order. Or
+            folders such as runs/demo, for all runs in them. Learning curves of other
+            programs are read from CSV, JSON and TensorBoard files.
+        html: File to write. By default report.html in the folder of the first runs.
         network: Also predict seconds on this network: a bandwidth such as 50mbit, or a
             YAML file, such as `bagua-jax calibrate` writes.
         better: Which values of the task's first metric are better. By default its name
@@ -37,18 +38,23 @@ class ReportCommand:
 
 def main(command: ReportCommand) -> int:
     """Read the runs, and write the page."""
-    from bagua_jax.experiments._reports import page
+    from bagua_jax.experiments._commands import config_runs
+    from bagua_jax.experiments._reports import earlier, page
     from bagua_jax.experiments.config.messages import RunError
 
     if not command.runs:
-        raise RunError("report: name the folders of runs, such as runs/demo.")
+        raise RunError(
+            "report: name the folders of runs, such as runs/demo, or a config."
+        )
     console = base.console()
-    found = base.read_runs(command.runs)
-    first = command.runs[0]
-    path = command.html or (first if first.is_dir() else first.parent) / "report.html"
+    given = config_runs.read(command.runs)
+    found = given.runs
+    path = command.html or given.folder / "report.html"
     note = " (replaced; --html names another file)" * (
         path.exists() and not command.html
     )
     page.write(found, path, command.network, command.better)
+    if displaced := page.displacements(found, command.better):
+        base.warn(earlier.warning(displaced, "bagua-jax report {}"))
     console.print(f"{len(found)} runs: {path}{note}", soft_wrap=True)
     return 0

@@ -22,6 +22,7 @@ from bagua_jax.experiments._reports.seeds import (
 )
 from bagua_jax.experiments.runs import _series
 from bagua_jax.experiments.runs._accounting import messages, totals
+from bagua_jax.experiments.runs._listed import Listed
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import ShiftedExponential
 
@@ -102,7 +103,7 @@ def on_machine(runs: Sequence[Finished], machine: Machine) -> list[Aligned]:
     placed = []
     for network in machine.networks or ("",):
         there = [x for x in runs if x.settings.get("network", network) == network]
-        there.sort(key=lambda run: run.label != BASELINE)
+        there.sort(key=lambda x: not isinstance(x, Listed) and x.label != BASELINE)
         there = traffic.with_links_of_other_seeds(there)
         there = traffic.on_same_nodes(there, machine.cluster, network)
         if machine.parameters:

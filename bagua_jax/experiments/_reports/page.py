@@ -21,6 +21,7 @@ from bagua_jax.experiments._reports import (
     columns,
     costs,
     direction,
+    earlier,
     effect_tables,
     effects,
     fairness,
@@ -32,6 +33,7 @@ from bagua_jax.experiments._reports import (
     result_tables,
     rounds,
     simulated,
+    stalled,
     traffic,
 )
 from bagua_jax.experiments._reports.clock import USUAL_NETWORKS, Clock, all_reduce_note
@@ -48,6 +50,7 @@ from bagua_jax.experiments._reports.seeds import (
     by_task,
     differences,
     experiments_of,
+    grouped,
     over_seeds,
     used_settings,
 )
@@ -157,6 +160,15 @@ def write(
         page = page.replace(f"<!--{name}-->", part)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(page, encoding="utf-8")
+
+
+def displacements(runs: Sequence[Finished], better: str) -> list[earlier.Displacement]:
+    """Return the earlier settings that the page of these runs calls the best."""
+    found = []
+    for members in by_task(runs).values():
+        table = Standings.of_groups(grouped(members), _main_metric(members, better))
+        found += earlier.displacements(table, table.best)
+    return found
 
 
 def _in_script(data: object) -> str:
@@ -338,13 +350,18 @@ def _effect_data(effect: effects.Effect, task: str) -> dict[str, Any]:
 
 def _opening(table: Standings, between: str) -> str:
     text = ""
-    for line in sameness.cautions(table.runs):
+    cautions = sameness.cautions(table.runs)
+    if displaced := earlier.displacements(table, table.best):
+        cautions.append(earlier.warning(displaced, "bagua-jax report {}"))
+    for line in cautions:
         text += f"<p><strong>Warning:</strong> {html.escape(line)}</p>"
     tuned = table.with_subjects()
+
+    def fault_of(run: Finished) -> str:
+        return ended_above(run) or stalled.without_progress(run, table.metric)
+
     rose = {  # a rate that has lost needs no advice
-        name: next(filter(None, map(ended_above, runs)), "")
-        if name in tuned.best
-        else ""
+        name: next(filter(None, map(fault_of, runs)), "") if name in tuned.best else ""
         for name, runs in table.groups.items()
     }
     networks = {between: "predicted"} if between else {}

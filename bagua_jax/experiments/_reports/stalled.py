@@ -30,9 +30,7 @@ def describe(run: Finished, metric: str = "") -> str:
         >>> describe(Finished(None, {}, {}, lines, [], None)).partition(":")[0]
         'ended no better than it began (test loss 2, first 2)'
     """
-    if run.summary.get("diverged"):
-        return ""
-    return ended_above(run) or _without_progress(run, metric)
+    return ended_above(run) or without_progress(run, metric)
 
 
 def of_settings(groups: Mapping[str, Sequence[Finished]], metric: str) -> list[str]:
@@ -52,11 +50,12 @@ def of_settings(groups: Mapping[str, Sequence[Finished]], metric: str) -> list[s
     return [sentence] if names else []
 
 
-def _without_progress(run: Finished, metric: str) -> str:
+def without_progress(run: Finished, metric: str) -> str:
+    """Return the part of :func:`describe` that does not need a risen loss."""
     tested = (x for x in _series.names(run.metrics) if x.startswith("eval/"))
     metric = next(filter(direction.is_known, [metric, *tested]), "train/loss")
     _, values = _series.curve(run.metrics, metric)
-    if len(values) < 2:
+    if len(values) < 2 or run.summary.get("diverged"):
         return ""
     if metric == "train/loss":  # batches are noisy
         values = np.array([values[0], values[1:][-10:].mean()])

@@ -26,6 +26,7 @@ from bagua_jax.experiments.runs._files.folders import (
     holding,
     read_run,
 )
+from bagua_jax.experiments.runs._loaded import Loaded
 
 if TYPE_CHECKING:
     import pandas
@@ -177,7 +178,7 @@ def load(folder: str | Path) -> list[Finished]:
 
     local_folders.require_local(folder, "experiments.load", RunError)
     top = old_names.resolve(Path(folder).expanduser())
-    found = [read(place) for place in holding(top, SUMMARY)]
+    found = Loaded(read(place) for place in holding(top, SUMMARY))
     if not found:
         raise RunError(
             f"{top} holds no finished run. Name the folder of a run, or one above it; "
@@ -279,7 +280,8 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
         tokens for a built-in text task. A cost that is not counted is missing.
 
         If an algorithm is its own optimizer, ``optimizer.learning_rate`` has its rate,
-        and the other columns of ``optimizer`` are empty.
+        and the other columns of ``optimizer`` are empty. So is an argument that another
+        one has replaced, such as ``outer_momentum`` next to an ``outer_optimizer``.
 
     Raises:
         ModuleNotFoundError: if pandas is not installed.
@@ -308,7 +310,9 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
 
 def _used(settings: dict[str, Any]) -> dict[str, Any]:
     """Empty the settings that played no part."""
+    replaced = _fields.replaced(settings)
     used = _fields.without_idle_optimizer(settings)
+    used = {key: x for key, x in used.items() if key not in replaced}
     return dict.fromkeys(settings) | used | _fields.with_one_rate(used)
 
 

@@ -1,6 +1,7 @@
 """No method is weakened in silence, and the command tells what a docstring knows."""
 
 import re
+import sys
 import warnings
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from bagua_jax.experiments import config
 from bagua_jax.experiments._catalog import examples, manual
 from bagua_jax.experiments._commands import tune
 from bagua_jax.experiments._reports import direction, stalled
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.config import catalog, optimizers
 from bagua_jax.experiments.runs.finished import Finished
 
 BASE = {"experiment": "e", "task": "quadratic", "workers": 4}
@@ -97,6 +98,21 @@ def test_flags_keywords_and_grids_decide_whether_a_rate_is_lost(check, tmp_path)
         experiments.run(BASE | fields, output=str(tmp_path))
     with pytest.raises(UserWarning, match=r"not the experiment's 0\.01"):
         experiments.run(BASE, output=str(tmp_path), **fields)
+
+
+def test_the_manuals_decreasing_rate_is_a_over_t_plus_b(tmp_path, monkeypatch):
+    page = (Path(__file__).parents[2] / "docs/configs.md").read_text("utf-8")
+    blocks = re.findall(r"```\w+\n(.*?)```", page, re.S)
+    code, text = (block for block in blocks if "inverse" in block)
+    (tmp_path / "rates.py").write_text(code)
+    monkeypatch.syspath_prepend(tmp_path)
+    try:
+        (run,) = catalog.resolve(config.parse_experiment(config.read_yaml(text)))
+        rate = optimizers.rate(catalog.learning_rate(run), run.steps, "rate")
+    finally:
+        sys.modules.pop("rates", None)
+    assert callable(rate)
+    assert [rate(0), rate(360)] == pytest.approx([2 / 0.01 / 640, 2 / 0.01 / 1000])
 
 
 # --- a run that has not learned ---

@@ -162,6 +162,8 @@ def test_the_tutorials_curves_and_bits_are_those_of_numpy(lab, monkeypatch):
         assert 8 * run.summary["uplink_bytes_per_worker"] == pytest.approx(
             BITS[run.label]
         )
+    assert compare[1] == "paper"
+    compare[1] = "runs/paper"  # flags have shortened these runs
     assert lab.main(*compare, "--until", "0.2", "--table", "t.csv")[0] == 0
     assert (
         Path("gap.pdf").stat().st_size and r"\toprule" in Path("bits.tex").read_text()

@@ -1,7 +1,7 @@
 """Join each point with its baseline, and compare their costs seed by seed."""
 
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -36,10 +36,9 @@ class Baseline:
     shares_x: bool = False
     details: tuple[str, ...] = ()
 
-    @property
-    def full_name(self) -> str:
-        """The name with its details."""
-        return ", ".join([self.name, *self.details])
+    def full_name(self, rename: Callable[[str], str]) -> str:
+        """Return the name, as ``--legend`` has it, with its details."""
+        return ", ".join([rename(self.name), *self.details])
 
 
 def stated(table: Standings) -> Baseline | None:

@@ -43,8 +43,9 @@ def sheet(effect: Effect, rename: Callable[[str], str] = str) -> Sheet:
     if _has_time_beside(effect):
         footnotes.append("In brackets: the predicted seconds of the whole run.")
     if contrasts.has_gains:
-        reference = contrasts.baseline.full_name
-        if [*effect.labels.values()].count(contrasts.baseline.name) > 1:
+        baseline = contrasts.baseline
+        reference = baseline.full_name(rename)
+        if [*effect.labels.values()].count(baseline.name) > 1:
             reference = f"the cheapest {reference}{result_tables.among(effect.table)}"
         footnotes.append(f"In parentheses: the gain over {reference}.")
     if any(contrasts.wins):

@@ -170,12 +170,11 @@ def of_costs(
     notes = [*_target_notes(table, axes), *ranking_notes(table, by)]
     if gains:
         baseline = baselines.of_rows(table)
+        reference = baseline.full_name(rename)
         if len(baseline.settings) > 1 and not table.has_one_label:
-            notes.append(
-                f"Gains are over the cheapest {baseline.full_name}{among(table)}."
-            )
+            notes.append(f"Gains are over the cheapest {reference}{among(table)}.")
         elif baseline.details:
-            notes.append(f"Gains are over {baseline.full_name}.")
+            notes.append(f"Gains are over {reference}.")
         points = baselines.of_settings(table)[["gain", "gain_error"]].to_numpy()
         cells_of[_gain_header(table, rename)] = [
             gain_text(gain, error if errors else math.nan) for gain, error in points

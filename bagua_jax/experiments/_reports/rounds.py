@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable, Sequence
 
+from bagua_jax.experiments.config._waiting import NEVER
 from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs._accounting.rounds import are_steps
 from bagua_jax.experiments.runs.finished import Finished
@@ -10,6 +11,10 @@ from bagua_jax.experiments.runs.finished import Finished
 
 def worded(text: str, runs: Iterable[Finished]) -> str:
     """Say rounds instead of steps in a label, if the runs record rounds."""
+    runs = [*runs]
+    if any(ticks := [run.run and run.run.algorithm._wait == NEVER for run in runs]):
+        name = "ticks of the clock" if all(ticks) else "steps or ticks"
+        text = text.replace("optimizer steps", name)
     kinds = {are_steps(run) for run in runs}
     new = r"round\1" if all(kinds) else r"step\1 or round\1"
     return re.sub(r"\b(?:optimizer )?step(s?)\b", new, text) if any(kinds) else text

@@ -1,12 +1,12 @@
 """Command-line tables, drawn by rich, that never truncate a number."""
 
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from rich import box
 from rich.align import Align
 from rich.cells import cell_len
-from rich.console import Console, ConsoleOptions, RenderResult
+from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
 from rich.measure import Measurement
 from rich.segment import Segment
 from rich.table import Table as RichTable
@@ -75,6 +75,13 @@ class Table:
         self, console: Console, options: ConsoleOptions
     ) -> RenderResult:
         """Yield the title, then the rows: as a table if it fits, else as a list."""
+        for part in self._parts(console, options):
+            for text, style, control in console.render(part, options):
+                yield Segment(text.replace(_JOINT, " "), style, control)
+
+    def _parts(
+        self, console: Console, options: ConsoleOptions
+    ) -> Iterator[RenderableType]:
         if hidden := self._hidden_columns(options.max_width):
             kept = [i for i, header in enumerate(self.headers) if header not in hidden]
             yield Table(
@@ -91,18 +98,14 @@ class Table:
             yield Text(self.title, "italic")
         if widths := self._column_widths(console, options):
             rule = box.Box(str(box.SIMPLE_HEAD).replace("─", "-"), ascii=True)
-            grid = self._to_rich(
-                widths, rule if options.ascii_only else box.SIMPLE_HEAD
-            )
-            for text, style, control in console.render(grid, options):
-                yield Segment(text.replace(_JOINT, " "), style, control)
+            yield self._to_rich(widths, rule if options.ascii_only else box.SIMPLE_HEAD)
             return
         for row in self.rows:
             yield Text("  ").join(row[: self._keys])
             for header, cell in list(zip(self.headers, row, strict=True))[self._keys :]:
                 if cell:
                     name = Text(" ".join(header.split()), "bold")
-                    yield Text.assemble("  ", name, ": ", cell)
+                    yield Text.assemble("  ", name, ": ", _joined(cell))
 
     def _hidden_columns(self, width: int) -> list[str]:
         """Return the optional columns for which there is no room."""

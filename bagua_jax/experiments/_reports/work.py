@@ -78,7 +78,12 @@ def of_runs(runs: Mapping[str, Finished]) -> Work:
             "Warning: all settings get the same compute time per step, although their "
             "samples differ, because these runs did not count their epochs.",
         )
-    return of_configs({name: run.run for name, run in timed.items()}, size or 1)
+    work = of_configs({name: run.run for name, run in timed.items()}, size or 1)
+    sizes = ((run.label, _size_of_data(run)) for run in timed.values())
+    if busier := sorted({label for label, own in sizes if 0 < 1.1 * own < size}):
+        note = f"The second gradients of {', '.join(busier)} take no time here."
+        return dataclasses.replace(work, note=f"{work.note} {note}".strip())
+    return work
 
 
 def _has_batches(run: Conditions) -> bool:

@@ -104,7 +104,6 @@ def of(runs: Sequence[Finished], place: Place) -> list[Column]:
             "{:.2g}".format,
             places=of_peers + on_page * has_peers,
             is_cost=False,
-            spare=7,
         ),
         *(_per_step(x, runs) for x in shown if x != "bytes" and not has_clock),
         Column("steps", _stored("steps"), places=on_page),
@@ -114,7 +113,6 @@ def of(runs: Sequence[Finished], place: Place) -> list[Column]:
             lambda x: written(float(_three_digits(x))),
             places=on_page if has_clock else ["run", "page"],
             on_page="steps/s, measured",
-            spare=8,
         ),
     ]
     return [_named(x, runs, place) for x in listed if place in x.places]

@@ -166,7 +166,9 @@ def of_costs(
             cells_of[column.header] = [*map(column.cell, table.groups.values())]
         if any(run.summary.get("async") for run in table.runs):  # with real seconds
             optional = [x for x in optional if x != headers["seconds"]]
-            optional += [column.header for column in columns.OF_WAITING]
+        optional += [column.header for column in columns.OF_WAITING]
+    stated = {headers[axis] for axis in table.question.axes.stated[:1]}
+    optional = [header for header in optional if header not in stated]
     notes = [*_target_notes(table, axes), *ranking_notes(table, by)]
     if gains:
         baseline = baselines.of_rows(table)

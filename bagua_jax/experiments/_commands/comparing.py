@@ -208,8 +208,8 @@ class Comparison:
         )
         if "predicted" in axes.known:
             printed.notes.extend(self._prediction_notes())
-        elif "bytes" in shown and "bytes" in axes.known:
-            printed.notes.extend(self._server_notes())
+        if "bytes" in shown and "bytes" in axes.known:
+            printed.notes.extend({*self._server_notes()} - {*printed.notes})
         columns = [axis for axis in axes.known if axis in shown]
         printed.notes.extend(origins.notes(table.runs, columns))
         narrow = result_tables.of_costs(

@@ -15,7 +15,9 @@ from rich.text import Text
 _GAP = 2  # spaces between columns
 _NAME_WIDTH = 12  # names wrap at this width if the other columns need the room
 _TEXT_WIDTH = 30  # smallest width of a column of text
-_INSIDE_A_NUMBER = re.compile(r" (?=±)|(?<=±) |(?<=\d) (?=[µmkMGT]?(B|bit|s)\b|%)")
+_INSIDE_A_NUMBER = re.compile(
+    r" (?=±)|(?<=±) |(?<=\d,) (?=[+-])|(?<=\d) (?=[µmkMGT]?(B|bit|s)\b|%)"
+)
 _JOINT = "\ue000"  # stands for such a space while rich wraps the cells
 
 

@@ -64,8 +64,10 @@ def fedbuff(
 
     Differences from the original:
         We divide by K, and not by the sum of the weights. The authors' FLSim does not
-        divide, so its server's ``lr`` is our eta / K. With ``local_epochs`` a config
-        also weights by the clients' sizes, unless it has ``weighting: equal``.
+        divide, so its server's ``lr`` is our eta / K. Its default weight is constant,
+        which is ``power=0``. It multiplies a polynomial weight by
+        (1 + ``avg_staleness``)^p, so multiply eta by that too. With ``local_epochs`` a
+        config also weights by the clients' sizes, unless it has ``weighting: equal``.
 
     References:
         Nguyen et al., `Federated Learning with Buffered Asynchronous Aggregation`, 2022

@@ -26,6 +26,7 @@ _SPLIT_COLUMNS = ("split", "phase", "mode", "set")
 _DATA_COLUMNS = ("dataset", "data_set", "data", "subset", "loader", "dataloader_idx")
 _NOT_FINITE = re.compile(r"[-+]?(nan|inf|infinity)", re.IGNORECASE)
 _MISSING = ("na", "n/a", "none", "null")
+_EARLIEST_DATE = 1e9  # seconds since 1970; a smaller time is a duration
 
 _Key = tuple[str, ...]
 """The cells that name the run, tag, split and data set of a row."""
@@ -147,7 +148,10 @@ def _as_run(
         **last,
     }
     steps = sorted(step for step in seconds if math.isfinite(seconds[step]))
-    took = np.diff([seconds[step] for step in steps[:1] + steps])
+    times = [seconds[step] for step in steps]
+    # Otherwise they count from the program's start, so the first row took time too.
+    has_no_start = bool(times) and (steps[0] == 0 or times[0] >= _EARLIEST_DATE)
+    took = np.diff(times, prepend=times[0] if has_no_start else 0.0)
     timing = [
         {"step": k, "seconds": float(x)} for k, x in zip(steps, took, strict=True)
     ]
@@ -234,9 +238,7 @@ def _read_table(path: Path) -> dict[str, Log]:
     by_key = _named_by_data(by_key, keys, cells, sources)
     wanted, texts = _curves(header, [by_key[key] for key in keys], cells, lines)
     time = names.find_time(header)
-    is_timed = time is not None and not any(
-        re.search(r"\d[:/]\d", r[time]) or not _is_readable(r[time]) for r in cells
-    )
+    is_timed = time is not None and _are_times(header[time], cells, time, lines)
     chosen = [
         [step, *(e[0] for e in by_key[key] if e in wanted), *[time or 0] * is_timed]
         for key in keys
@@ -374,6 +376,20 @@ def _curves(
             warn(f"{cell} is not a number, so {quote(e[2])} is left out.")
             wanted.remove(e)
     return wanted, texts
+
+
+def _are_times(
+    name: str, cells: Sequence[Sequence[str]], column: int, lines: Sequence[str]
+) -> bool:
+    """Return whether a column has seconds; warn if some cells have, and one has not."""
+    texts = [row[column] for row in cells]
+    if any(re.search(r"\d[:/]\d", text) for text in texts):  # a date or a time of day
+        return False
+    unreadable = [k for k, text in enumerate(texts) if not _is_readable(text)]
+    if unreadable and any(map(_is_number, texts)):
+        cell = f"{lines[unreadable[0]]}: {name}: {quote(texts[unreadable[0]])}"
+        warn(f"{cell} is not a number, so the file's times are left out.")
+    return not unreadable
 
 
 def _is_dispensable(entry: _Entry, readable: set[_Entry]) -> bool:

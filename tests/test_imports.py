@@ -216,11 +216,11 @@ def test_imports_between_the_rooms_of_experiments_point_down():
     rooms = {_room(m) for m in MODULES if _layer(m) == 2} - {"", "configs"}
     assert rooms == set(floor)
     arrows = _arrows()
-    # Formulas such as 1/L, and epochs, need the task's data. Both import them lazily.
+    # Formulas such as 1/L, epochs and pooling need the task's data, imported lazily.
     lazy = {
         x.partition(":")[0].rpartition(".")[2] for x in arrows.pop(("config", "_data"))
     }
-    assert lazy == {"_building", "_formulas", "catalog"}
+    assert lazy == {"_baseline", "_building", "_formulas", "catalog"}
     # The refusal of a missing argument quotes the example of `bagua-jax list`.
     assert all("_resolving:" in x for x in arrows.pop(("config", "_catalog")))
     assert {a: w for a, w in arrows.items() if floor[a[0]] >= floor[a[1]]} == {}

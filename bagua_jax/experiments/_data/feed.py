@@ -161,7 +161,8 @@ def _partitioned(run: Conditions, data: Data, order_matters: bool) -> Feed:
 
 def _of_problem(run: Conditions, data: ProblemData) -> Feed:
     """Feed each worker its own rows, drawn with replacement as in ``theory``."""
-    if (run.workers, run.sharding) != (data.fields["workers"], data.fields["sharding"]):
+    has_rows = run.workers in (1, data.fields["workers"])  # one worker has all
+    if not has_rows or run.sharding != data.fields["sharding"]:
         stated = ", ".join(f"{name}: {x}" for name, x in data.fields.items())
         raise ConfigError(
             f"task: a problem states which rows each worker has; got workers: "

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 
 from bagua_jax._internal.warning import warn
+from bagua_jax.experiments._data import inputs
 from bagua_jax.experiments.config import Conditions, _sharding, names
 from bagua_jax.experiments.config.messages import ConfigError, describe_exception
 from bagua_jax.experiments.tasks._owners import owners_of
@@ -22,7 +23,8 @@ def split(run: Conditions, data: Data) -> list[np.ndarray]:
     ``dirichlet_classes`` gives no more to a client that has its even share of all
     samples. It draws again until all clients have 10 samples, up to 1,000 times.
     For equal parts, ``libsvm`` repeats a few samples at half weight instead of leaving
-    some out, so its ``data.train`` has more rows than its file.
+    some out, so its ``data.train`` has more rows than its file. A single worker gets
+    the samples of all natural clients.
 
     Raises:
         ConfigError: if the data cannot be split so, or a custom split has an empty
@@ -32,7 +34,12 @@ def split(run: Conditions, data: Data) -> list[np.ndarray]:
     labels, n = np.asarray(data.labels), run.workers
     match rule:
         case "own":
-            return _checked(_call(run, data), run, len(labels))
+            parts = _call(run, data)
+            if n == 1 < len(parts):  # the function has fixed clients
+                parts = [np.concatenate(parts)]
+            return _checked(parts, run, len(labels))
+        case "natural" if n == 1 and owners_of(data) is not None:
+            return [np.arange(len(labels))]
         case "natural":
             return _by_owner(data, n)
         case "dirichlet_classes":
@@ -40,6 +47,28 @@ def split(run: Conditions, data: Data) -> list[np.ndarray]:
         case "shards":
             return _sorted_shards(labels, n, int(number), run.seed)
     return [*shard(labels, n, "iid" if rule == "balanced" else run.sharding, run.seed)]
+
+
+def can_pool(config: Conditions) -> bool:
+    """Return whether a single worker gets as much of the data as all workers do."""
+
+    def share(run: Conditions) -> float:
+        data = inputs.data_of(run)
+        return len(np.unique(np.concatenate(split(run, data)))) / len(data.labels)
+
+    alone = Conditions(
+        config.experiment,
+        config.task,
+        workers=1,
+        sharding=config.sharding,
+        compute=config.compute,
+        seed=config.seed,
+    )
+    of_all = share(config)
+    try:
+        return share(alone) >= of_all
+    except ConfigError:  # the function needs several workers
+        return False
 
 
 def _grouped(owners: np.ndarray) -> list[np.ndarray]:

@@ -81,6 +81,8 @@ def notes(runs: Sequence[Finished]) -> list[str]:
         "Staleness: the updates or exchanges during a job.",
         "Unused jobs were cancelled, or still running at the last update.",
     ]
+    if any(x.run.workers == 1 and (x.run.link or x.run.slowdown) for x in runs):
+        lines.append("A worker alone has no link and no slowdown.")
     batches = {(run.run.step_seconds, run.run.batch_size) for run in runs}
     if len(batches) > len(dict(batches)):
         lines.append(

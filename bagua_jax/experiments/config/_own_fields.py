@@ -66,11 +66,15 @@ def alone(algorithm: AlgorithmConfig, config: ExperimentConfig) -> ExperimentCon
             f"of {own['batch_size']} take as long as those of {config.batch_size}. For "
             "a time that grows with the samples, use accumulate instead of batch_size."
         )
+    config = dataclasses.replace(config, algorithms=(_without(algorithm, own),))
+    if own.get("workers") == 1:
+        from bagua_jax.experiments.config import _baseline  # imports jax
+
+        config = _baseline.of(config.algorithms[0], config)
     try:
-        config = _with(config, {k: x for k, x in own.items() if k in ALLOWED})
+        return _with(config, {k: x for k, x in own.items() if k in ALLOWED})
     except ConfigError as error:
         raise ConfigError(f"{where}: {error}") from None
-    return dataclasses.replace(config, algorithms=(_without(algorithm, own),))
 
 
 def shared(

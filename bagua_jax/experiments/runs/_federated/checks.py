@@ -190,6 +190,8 @@ def describe(data: Feed) -> str:
     if run._is_by_rounds:
         settings = ", ".join(f"{name}: {x}" for name, x in _treatment(run).items())
         steps = span(data.local_steps(slice(None)))
+        if run.workers == 1:
+            return f"A worker alone takes {steps} steps in a round."
         return f"{text} take {steps} steps in a round ({settings})."
     if run._is_by_size:
         return f"{text}: each cycles through its own, and is weighted by its size."

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from bagua_jax._internal import warning
+from bagua_jax._version import __version__
 from bagua_jax.experiments.config import (
     ConfigError,
     OptimizerConfig,
@@ -23,6 +24,7 @@ from bagua_jax.experiments.config import (
     _keywords,
     check_value,
 )
+from bagua_jax.experiments.config._timeline import SECONDS
 from bagua_jax.experiments.runs._files import integrity
 
 if TYPE_CHECKING:
@@ -42,17 +44,32 @@ class _Fault:
 
 _FAULTS: list[_Fault] = []
 _MAX_BYTES = 2**28  # of a file that is read only to decide on a warning
+_PERMUTE = "collective-permute"
 
 
 def warn_if_outdated(run: Run, folder: Path) -> None:
     """Warn, once for an experiment, if a version with a known fault began a run."""
     run = run.stored_in(folder, run.key)
     version = _version_of("bagua-jax", run)
+    if version == __version__:  # it has all corrections, also before its release
+        return
     for fault in _FAULTS:
         is_then = _order(fault.since) <= _order(version) < _order(fault.corrected_in)
         if is_then and fault.touches(run):
             text = fault.text.replace("{name}", run.algorithm.name)
             _warn_once(folder.parent.absolute(), version, text)
+
+
+def has_wrong_times(run: Run) -> bool:
+    """Return whether an earlier version has recorded other times than the timeline's.
+
+    Such a run cannot continue, because its steps and its jobs in flight differ too.
+    """
+    if run._timeline is None or _version_of("bagua-jax", run) == __version__:
+        return False
+    times = dict(enumerate(run._timeline.seconds.tolist()))
+    records = integrity.peek(run.folder / "metrics.jsonl")
+    return any(x[SECONDS] != times.get(x["step"]) for x in records if SECONDS in x)
 
 
 @functools.cache
@@ -78,6 +95,86 @@ def _version_of(package: str, run: Run) -> str:
 
 def _order(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)]
+
+
+# --- 0.14 ---
+
+
+@_corrected(
+    "0.14",
+    "one worker on a clock, whose time included a link or a slowdown",
+    since="0.13",
+)
+def _slowed_baseline(run: Run) -> bool:
+    return run.workers == 1 and bool(run.link or run.slowdown)
+
+
+@_corrected(
+    "0.14",
+    "{name} on a link. All its workers paid for the mean bytes, and not for those of "
+    "the busiest link, or of a mean through a server",
+    since="0.13",
+)
+def _mean_link(run: Run) -> bool:
+    if not run.link or run.workers == 1:
+        return False
+    is_gossip = "topology" in run.algorithm.arguments
+    return any(
+        len(x["groups"]) < run.workers if x["kind"] == _PERMUTE else is_gossip
+        for x in _collectives(run)
+    )
+
+
+@_corrected(
+    "0.14",
+    "{name} on a clock, whose workers waited for all, and not for their neighbours",
+    since="0.13",
+)
+def _unseen_graph(run: Run) -> bool:
+    if run.step_seconds is None or "topology" in run.algorithm.arguments:
+        return False
+    return _is_custom(run) and any(x["kind"] == _PERMUTE for x in _collectives(run))
+
+
+@_corrected(
+    "0.14",
+    "{name} on a link, which paid the latency only once for several rounds",
+    since="0.13",
+)
+def _one_latency(run: Run) -> bool:
+    if not run.link or run.workers == 1:
+        return False
+    summary = integrity.glance(run.folder / integrity.SUMMARY)
+    mean = (summary.get("rounds") or 0) / max(1, summary.get("steps", 0))
+    return (
+        max([mean, *filter(None, summary.get("timetable", {}).get("rounds", ()))]) > 1
+    )
+
+
+@_corrected(
+    "0.14",
+    "a network of different links, of which all workers got the first",
+    since="0.13",
+)
+def _first_link(run: Run) -> bool:
+    if not run.link or run.workers <= 2:
+        return False
+    has_nodes = re.search(rb"per_node\W+2\b", _bytes_of(Path(run.link)))
+    return run.link == "geo" or bool(has_nodes)
+
+
+@_corrected(
+    "0.14",
+    "{name} and max_staleness: 0, which downloaded whole models even if its "
+    "compressed results were smaller",
+    since="0.13",
+)
+def _dense_downlink(run: Run) -> bool:
+    if not (run._buffer and run.is_sampled) or run._has_late_clients:
+        return False
+    parts = integrity.glance(run.folder / integrity.SUMMARY).get("link_parts", {})
+    model = parts.get("downlink", {}).get("the model", 0)
+    return 0 < sum(parts.get("uplink", {}).values()) < model
 
 
 # --- 0.12 ---
@@ -508,6 +605,12 @@ def _is_on_cpus(run: Run) -> bool:
 def _is_on_accelerators(run: Run) -> bool:
     kinds = integrity.glance(run.folder / "environment.json").get("devices", ())
     return any(kind != "cpu" for kind in kinds)
+
+
+def _collectives(run: Run) -> list[dict[str, Any]]:
+    """Return those of a step after the warm-up; a run has them once it is finished."""
+    sent = integrity.glance(run.folder / integrity.SUMMARY).get("wire") or {}
+    return sent.get("collectives", [])
 
 
 def _worlds(run: Run) -> list[dict[str, Any]]:

@@ -5,7 +5,7 @@ import functools
 import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from bagua_jax.experiments._reports import (
     costs,
@@ -255,19 +255,9 @@ def of_field(table: Standings, field: str, cost: str = "") -> Effect:
         if field in TRAFFIC:
             text = with_prefix(float(x), TRAFFIC[field])
         ticks[x] = table.grid.formula(str(name), field) or text
-    ticks = {x: ticks[x] for x in sorted(ticks, key=_order_of(field))}
+    ticks = {x: ticks[x] for x in sorted(ticks, key=seeds.natural_order)}
     title = rounds.worded(table.grid.title(field), table.runs)
     return Effect(table, points, title, ticks, cost, field, TRAFFIC.get(field, ""))
-
-
-def _order_of(field: str) -> Callable[[Value], list[Any]]:
-    """Return the key that sorts a field's values; 100mbit comes before 1gbit."""
-
-    def by_bandwidth(name: Value) -> list[Any]:
-        link = _rates.link_of(str(name))
-        return [link.bandwidth if link else math.inf, *seeds.natural_order(name)]
-
-    return by_bandwidth if field == "network" else seeds.natural_order
 
 
 def of_algorithms(table: Standings, cost: str = "") -> Effect:
@@ -281,7 +271,7 @@ def titles_of(table: Standings, field: str) -> dict[str, str]:
     """Describe the field of each setting that has it, in the order of its values."""
     grid = table.grid
     values = {name: grid.value(name, field) for name in table.settings}
-    order = {k: _order_of(field)(x) for k, x in values.items() if x is not None}
+    order = {k: seeds.natural_order(x) for k, x in values.items() if x is not None}
     return {x: grid.said(x, field) for x in sorted(order, key=order.__getitem__)}
 
 

@@ -14,6 +14,7 @@ from bagua_jax.experiments.runs import _fields
 from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs._listed import Listed
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
+from bagua_jax.network import _rates
 
 BASELINE = "gradient_allreduce"
 _SET_BY_SWEEP = "algorithm.may_diverge"  # a sweep sets it for all its runs
@@ -84,9 +85,19 @@ def grouped(runs: Sequence[Finished]) -> dict[str, list[Finished]]:
 
 
 def natural_order(value: float | str) -> list[Any]:
-    """Return a key that sorts numbers first, and texts by the numbers in them."""
+    """Return a key that sorts numbers first, and texts by the numbers in them.
+
+    >>> sorted(["wan", "1gbit", "100mbit", "1mbit@5ms"], key=natural_order)
+    ['1mbit@5ms', '100mbit', '1gbit', 'wan']
+    """
     if not isinstance(value, str):
         return ["", value]
+
+    def in_bytes(amount: re.Match[str]) -> str:
+        link = _rates.link_of(amount[0])
+        return f"{link.bandwidth:f}" if link else amount[0]
+
+    value = re.sub(r"\d[\d.]* ?[A-Za-z/]+", in_bytes, value)
     words: list[Any] = re.split(r"(\d+(?:\.\d+)?(?:e-?\d+)?)", value)
     words[1::2] = map(float, words[1::2])
     return words

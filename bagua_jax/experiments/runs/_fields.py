@@ -24,6 +24,7 @@ _OMITTED_DEFAULTS = {
 _OF_SHARDINGS = {"shards": "shards"} | dict.fromkeys(
     ("dirichlet", "dirichlet_fair", "dirichlet_classes"), "alpha"
 )
+_OF_SLOWDOWNS = {"lognormal": ["sigma"], "stragglers": ["count", "factor"]}
 # An algorithm's argument of any name may be one of these.
 _KINDS = "compressor", "topology", "aggregator"
 
@@ -154,6 +155,10 @@ def _fractions(
 
 def _defaults(kind: str, call: Mapping[Any, Any]) -> dict[str, Any]:
     """Return the parameters of a call in their order; empty if they are unknown."""
+    if kind == "slowdown":
+        return dict.fromkeys(
+            _OF_SLOWDOWNS.get(call["name"], ()), inspect.Parameter.empty
+        )
     if kind == "sharding":
         name = _OF_SHARDINGS.get(call["name"])
         return {name: inspect.Parameter.empty} if name else {}

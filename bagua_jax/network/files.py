@@ -373,7 +373,8 @@ def _read_quantity(value: Any, where: str, needs_unit: bool) -> float:
     if needs_unit:
         expected = TIME if where.endswith("latency") else RATE
         rule += f" with a unit, such as {'5 ms' if expected == TIME else '1 Gbit/s'}"
-        require(kind == expected, rule, value)
+        is_no_delay = expected == TIME and found[0, 0] == 0  # a zero has no kind
+        require(kind == expected or is_no_delay, rule, value)
     elif kind:
         expected = TIME if where.endswith("latency_seconds") else RATE
         require(kind == expected and not where.endswith("goodput"), rule, value)

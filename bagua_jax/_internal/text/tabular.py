@@ -156,6 +156,8 @@ def read_rows(text: str, path: str | Path) -> Rows:
         ([['', 'a', 'b'], ['a', '', '3,5'], ['b', '3,5', '']], 'Latency (ms)')
     """
     lines = unicodedata.normalize("NFC", text).split("\n")
+    if text.startswith(("{", "[")) and len(lines[0]) > csv.field_size_limit():
+        raise ValueError(f"{path}: is JSON, and no table. Save its rows as CSV.")
     chosen = ""
     if found := re.fullmatch(r"sep=(.)", lines[0].strip('"')):  # Excel writes this line
         chosen, lines[0] = found[1], ""

@@ -6,15 +6,18 @@ and the ordinary loop reads cohorts and times from it.
 
 import copy
 
-from bagua_jax.experiments.config import ExperimentConfig, Run, catalog
+from bagua_jax.experiments.config import ConfigError, ExperimentConfig, Run, catalog
 
 
 def resolve(config: ExperimentConfig) -> tuple[Run, ...]:
     """Make the checked runs of a config, as ``catalog.resolve`` does, and time them."""
     runs = tuple(map(timed, catalog.resolve(config)))
-    for run in runs:
-        if run.seconds:  # its schedules and warm-ups must fit the steps
-            catalog.try_out(run)
+    for run in (run for run in runs if run.seconds):
+        try:
+            catalog.try_out(run)  # its schedules and warm-ups must fit the steps
+        except ConfigError as error:
+            whose = f"These are the steps of {run.label} in {run.seconds:g} seconds."
+            raise ConfigError(f"{error} {whose}") from error
     return runs
 
 

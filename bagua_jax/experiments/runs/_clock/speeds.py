@@ -13,8 +13,10 @@ from bagua_jax.experiments.config import (
     _server,
     catalog,
     names,
+    quote,
 )
 from bagua_jax.experiments.config._durations import duration
+from bagua_jax.experiments.config.strict_yaml import read_call_text
 from bagua_jax.experiments.runs._accounting.links import work_facts
 from bagua_jax.experiments.runs._training.needs import model_shapes
 from bagua_jax.experiments.tasks import Task
@@ -45,6 +47,11 @@ def _slowdown(run: Run) -> np.ndarray:
     """Return each worker's lasting factor, [n]. A worker alone is a baseline."""
     if not run.slowdown or run.workers == 1:
         return np.ones(run.workers)
+    if read_call_text(run.slowdown) is None:
+        raise ConfigError(
+            "slowdown: must be lognormal(1), stragglers(2, 10), or a module:function "
+            f"of (workers, seed) that returns the factors; got {quote(run.slowdown)}."
+        )
     name, given = names.read_call(run.slowdown, _SLOWDOWNS, "slowdown")
     function = names.find(name, _SLOWDOWNS, "slowdown", "slowdown")
     if not callable(function):

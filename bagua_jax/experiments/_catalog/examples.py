@@ -6,7 +6,8 @@ An algorithm without an entry in ``EXAMPLES`` is listed with its default argumen
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from bagua_jax.entries import REGISTRY, Example
+from bagua_jax.algorithms import REGISTRY
+from bagua_jax.entries import Example
 
 _MEAN_KEPT = "mean of x moves by the mean update"
 _CONSERVED = "sent + errors = gradients, summed over time"

@@ -13,12 +13,13 @@ from typing import Any
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._experiment import ExperimentConfig
+from bagua_jax.experiments.config._fields import having
 from bagua_jax.experiments.config._methods import AlgorithmConfig
 from bagua_jax.experiments.config._types import check_value, type_hints
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 
 SIZES = "workers", "batch_size", "accumulate"
-ALLOWED = *SIZES, "clip_before", "clip_after"
+ALLOWED = having(Conditions, "per_entry")
 
 ANY_COMMAND = "bagua-jax run CONFIG"
 _MAX_DEVICES = 256  # more take minutes to make; further workers share them

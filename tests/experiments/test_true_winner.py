@@ -278,9 +278,10 @@ def test_the_python_examples_of_the_manual_run(lab, monkeypatch):
     monkeypatch.chdir(lab.root)
     monkeypatch.syspath_prepend(lab.root)
     Path("held_out.py").write_text(task)
-    flags = "--task held_out:task --steps 10 --grid seed=0".split()
-    flags += [f"algorithms.{x}.compressor.ratio=0.01,0.1" for x in ("ef21", "ef_sgd")]
-    assert lab.main("sweep", lab.text(config), *flags)[0] == 0
+    config = config.replace("task: digits", "task: held_out:task")
+    config = config.replace("steps: 150", "steps: 10").replace("0..2", "0")
+    Path("ratio.yaml").write_text(config.replace("0.001, 0.003, ", ""))
+    assert lab.main("sweep", "ratio.yaml")[0] == 0
     _, out, _ = lab.main("compare", "runs", "--panel", "ratio", "--metric", "accuracy")
     assert "val_accuracy chooses" in out
     names = {}

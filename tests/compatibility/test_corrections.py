@@ -11,6 +11,8 @@ from compatibility import own_runs, stored_runs
 from bagua_jax import experiments
 from bagua_jax.experiments.config import AlgorithmConfig, OptimizerConfig, Run
 from bagua_jax.experiments.config._arguments import Arguments
+from bagua_jax.experiments.config._methods import WaitingAlgorithm
+from bagua_jax.experiments.config._waiting import Buffer
 from bagua_jax.experiments.runs._files import corrections
 from bagua_jax.processes import shard_files
 
@@ -128,6 +130,53 @@ def test_faults_of_gpus_name_only_their_runs(tmp_path, task, compressor, words):
         folder.mkdir()
         facts = {"versions": {"bagua-jax": f"0.{minor}.0"}, "devices": [kind]}
         (folder / "environment.json").write_text(json.dumps(facts))
+        with warnings.catch_warnings(record=True, action="always") as said:
+            corrections.warn_if_outdated(run, folder)
+        assert [words in str(x.message) for x in said] == [True] * count
+
+
+def sends(*pairs):
+    return {"wire": {"collectives": [{"kind": "collective-permute", "groups": pairs}]}}
+
+
+RING = sends([0, 1], [1, 2], [2, 3], [3, 0])
+MEAN = {"wire": {"collectives": [{"kind": "all-reduce", "groups": [[0, 1, 2, 3]]}]}}
+GOSSIP = AlgorithmConfig("decentralized", arguments={"topology": "any"})
+SGD = AlgorithmConfig("gradient_allreduce")
+BACKUP = WaitingAlgorithm("signum", _wait=Buffer(3, max_staleness=0))
+DOWNLINK = {"downlink": {"the model": 256}}
+CLOCKS = [
+    ("one worker", SGD, {"workers": 1}, {}),
+    ("one worker", SGD, {"workers": 1, "link": "", "slowdown": "lognormal(1)"}, {}),
+    ("", SGD, {"workers": 1, "link": ""}, {}),
+    ("busiest link", GOSSIP, {}, sends([0, 1], [3, 0])),
+    ("busiest link", GOSSIP, {}, MEAN),
+    ("", GOSSIP, {}, RING),
+    ("", GOSSIP, {"link": ""}, sends([0, 1], [3, 0])),
+    ("their neighbours", AlgorithmConfig(OWN), {"link": ""}, RING),
+    ("latency only once", SGD, {}, {"steps": 5, "rounds": 10}),
+    ("latency only once", SGD, {}, {"timetable": {"rounds": [0, 2]}}),
+    ("", SGD, {}, MEAN | {"steps": 5, "rounds": 5}),
+    ("different links", SGD, {"link": "geo"}, {}),
+    ("", SGD, {"link": "geo", "workers": 2}, {}),
+    ("whole models", BACKUP, {}, {"link_parts": DOWNLINK | {"uplink": {"": 12}}}),
+    ("", BACKUP, {}, {"link_parts": DOWNLINK | {"uplink": {"": 256}}}),
+]
+
+
+@pytest.mark.parametrize(("words", "algorithm", "fields", "summary"), CLOCKS)
+def test_faults_of_the_clock_name_only_their_runs(
+    tmp_path, monkeypatch, words, algorithm, fields, summary
+):
+    monkeypatch.setattr(corrections, "__version__", "1.0")
+    fields = {"workers": 4, "step_seconds": 1, "link": "1mbit"} | fields
+    run = Run(experiment="a", task="digits", algorithm=algorithm, **fields)
+    for minor, count in (13, bool(words)), (14, 0):
+        folder = tmp_path / str(minor)
+        folder.mkdir()
+        facts = {"versions": {"bagua-jax": f"0.{minor}.0"}}
+        (folder / "environment.json").write_text(json.dumps(facts))
+        (folder / "summary.json").write_text(json.dumps(summary))
         with warnings.catch_warnings(record=True, action="always") as said:
             corrections.warn_if_outdated(run, folder)
         assert [words in str(x.message) for x in said] == [True] * count

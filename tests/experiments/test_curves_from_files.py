@@ -104,6 +104,23 @@ def test_a_run_has_diverged_if_no_last_loss_is_finite(last, diverged, file):
     assert run.summary["diverged"] is diverged
 
 
+@pytest.mark.parametrize(
+    ("first_round", "start", "took"),
+    [(1, 0, [60, 70]), (0, 0, [0, 70]), (1, 1_700_000_000, [0, 70])],
+    ids=["since the start", "from step 0", "timestamps"],
+)
+def test_the_time_before_the_first_row_counts(first_round, start, took, file):
+    rows = f"{first_round},{start + 60},0.7\n{first_round + 1},{start + 130},0.8\n"
+    run = read_curve(file(f"round,elapsed_time,test_accuracy\n{rows}"))
+    assert [x["seconds"] for x in run.timing] == took
+
+
+def test_an_unreadable_time_is_named(file):
+    with says("line 3: seconds: 'oops' is not a number"):
+        run = read_curve(file("step,seconds,val_loss\n1,5,2.0\n2,oops,1.0\n"))
+    assert not run.timing
+
+
 def test_a_download_from_tensorboard_is_named_by_its_file(file):
     with pytest.warns(UserWarning, match="'epoch_accuracy' counts epochs"):
         run = read_curve(file(TENSORBOARD, "run-fit_validation-tag-epoch_accuracy.csv"))

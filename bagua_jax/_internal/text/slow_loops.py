@@ -8,6 +8,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 QUIET_SECONDS = 5.0
+_PAUSE_SECONDS = 0.5  # between two messages
 
 
 def counted(items: Sequence[T], text: str) -> Generator[T, None, None]:
@@ -15,10 +16,13 @@ def counted(items: Sequence[T], text: str) -> Generator[T, None, None]:
 
     The text has two fields, for the number of the item and for their count.
     """
-    begun, is_shown = time.monotonic(), False
+    due = time.monotonic() + QUIET_SECONDS
+    is_shown = False
     try:
         for k, item in enumerate(items, 1):
-            if is_shown := time.monotonic() - begun >= QUIET_SECONDS:
+            if time.monotonic() >= due or (is_shown and k == len(items)):
+                due = time.monotonic() + _PAUSE_SECONDS
+                is_shown = True
                 print(
                     "\r" + text.format(k, len(items)),
                     end="",

@@ -62,9 +62,10 @@ def read_start(
     sizes = zip(np.shape(start)[::-1], (problem.d, problem.n), strict=False)
     arguments.require(
         np.ndim(start) <= 2 and all(size in (1, due) for size, due in sizes),
-        f"{caller}: start must be a number or have the shape [d] with d={problem.d}",
+        f"{caller}: start must be a number or have the shape [d] with d={problem.d}, "
+        f"or [n, d] with n={problem.n}",
         np.shape(start),
-        "Pass one value for each dimension.",
+        "Pass one value for each dimension, or such a row for each worker.",
     )
     return start
 

@@ -1,10 +1,11 @@
 """The closed forms: for some algorithms, a hand-written recursion of modes."""
 
+import bisect
 import inspect
 import itertools
 import math
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -18,6 +19,12 @@ from bagua_jax.theory.compression import EXACT, Message, message, payload_bytes
 from bagua_jax.theory.problems import Quadratic
 from bagua_jax.topologies import Topology
 from bagua_jax.topologies.needs import NEEDS
+
+# The other closed forms assume that all workers start with one model.
+_FROM_ANY_START = frozenset(
+    "choco_sgd d2 decentralized deep_squeeze delayed_choco exact_diffusion "
+    "gradient_tracking noloco stochastic_gradient_push".split()
+)
 
 
 class NoClosedFormError(Exception):
@@ -56,25 +63,33 @@ class Case(NamedTuple):
         """The long-run factor by which a step multiplies the squared error."""
         return max(part.rate for part, *_ in self.parts)
 
-    def floor(self) -> tuple[float, float]:
-        """Return the limits of the error, and of its part that is consensus."""
+    def floor(self) -> tuple[float, ...]:
+        """Return the limits of the error, its consensus, the gap and the gradient."""
         if not all(part.stable for part, *_ in self.parts):
-            return math.inf, math.inf
+            return (math.inf,) * 4
         steady = [part.steady(offsets, self.sigma) for part, _, offsets in self.parts]
-        return sum(e.total for e in steady), sum(e.consensus for e in steady)
+        return sum(e.total for e in steady), *self._summed(steady)[1:]
+
+    def _summed(self, each: Sequence[moments.Energies]) -> tuple[float, ...]:
+        """Return mean, consensus, gap and squared gradient norm of all parts."""
+        gap = 0.0
+        gradient = 0.0
+        for (part, *_), energies in zip(self.parts, each, strict=True):
+            gap += part.modes.curvature / 2 * energies.mean
+            gradient += part.modes.curvature**2 * energies.mean
+        return sum(e.mean for e in each), sum(e.consensus for e in each), gap, gradient
 
     def largest_learning_rate(self) -> float:
         """Search for the largest learning rate that is stable in mean square."""
         curvatures = [part.modes.curvature for part, *_ in self.parts]
         return moments.stable_learning_rate(self.model.make, curvatures)
 
-    def path(self) -> Iterator[tuple[int, moments.Energies]]:
-        """Yield (number of steps, expected squared errors summed over elements)."""
+    def path(self) -> Iterator[tuple[int, tuple[float, ...]]]:
+        """Yield numbers of steps, each with the four results of :meth:`_summed`."""
         stride = self.parts[0][0].modes.steps
         paths = [part.energies(a, b, self.sigma) for part, a, b in self.parts]
         for k, each in enumerate(zip(*paths, strict=True)):
-            mean, consensus = sum(e.mean for e in each), sum(e.consensus for e in each)
-            yield k * stride, moments.Energies(mean, consensus)
+            yield k * stride, self._summed(each)
 
     def steps_to(self, target: float) -> float:
         """Return the steps until the error is at most the target."""
@@ -82,11 +97,11 @@ class Case(NamedTuple):
         stride, rate = parts[0][0].steps, self.rate
         can_jump = _late_targets.size(parts[0][0]) <= _late_targets.MAX_MOMENTS
         rounds = 1_000 if can_jump else 200_000
-        for t, energies in itertools.islice(self.path(), rounds):
-            if energies.total <= target:
+        for t, (mean, consensus, *_) in itertools.islice(self.path(), rounds):
+            if mean + consensus <= target:
                 return t
             has_settled = rate < 1 and rate**t < 1e-40 * min(target, 1)
-            if has_settled or not energies.total < 1e100:
+            if has_settled or not mean + consensus < 1e100:
                 return math.inf
         if can_jump:
             factor = rate**stride
@@ -97,6 +112,57 @@ class Case(NamedTuple):
             "is NaN. If the floor is lower, estimate it from the rate."
         )
         return math.nan
+
+
+class Consensus(Case):
+    """A case with the learning rate 0, in which a round only scales each mode.
+
+    A mode with the factor 1, such as the mean, keeps its start and has no rate.
+    """
+
+    @classmethod
+    def of(cls, case: Case) -> "Consensus | None":
+        """Return the case as this kind; ``None`` if it has a state or random steps."""
+        first = case.parts[0][0].modes
+        is_plain = first.transition.shape[-1] == 1 and not first.message.variance
+        if is_plain and abs(first.transition).max() <= 1 + 1e-12:
+            if not (abs(first.transition + 1) < 1e-9).any():  # it would never settle
+                return cls(*case)
+        return None
+
+    @property
+    def _factors(self) -> np.ndarray:
+        """[n], by which a round multiplies the square of each mode."""
+        factors = abs(self.parts[0][0].modes.transition[:, 0, 0]) ** 2
+        return np.where(factors < 1 - 1e-12, factors, 1.0)
+
+    @property
+    def rate(self) -> float:
+        """The factor of the slowest mode that decays; 1 if none does."""
+        decaying = self._factors[self._factors < 1]
+        slowest = decaying.max() if len(decaying) else 1.0
+        return float(slowest ** (1 / self.parts[0][0].modes.steps))
+
+    def _after(self, rounds: float) -> list[moments.Energies]:
+        left = np.sqrt(self._factors**rounds)[:, None]
+        return [
+            next(part.energies(left * start, offsets))
+            for part, start, offsets in self.parts
+        ]
+
+    def floor(self) -> tuple[float, ...]:
+        """Return the limits of the error, its consensus, the gap and the gradient."""
+        mean, *others = self._summed(self._after(math.inf))
+        return mean + others[0], *others
+
+    def steps_to(self, target: float) -> float:
+        """Return the steps until the error, which never rises, is at most a target."""
+
+        def is_reached(rounds: int) -> bool:
+            return sum(e.total for e in self._after(rounds)) <= target
+
+        rounds = bisect.bisect_left(range(2**62), True, key=is_reached)
+        return rounds * self.parts[0][0].modes.steps if rounds < 2**62 else math.inf
 
 
 def case(
@@ -119,7 +185,9 @@ def case(
     spectrum = model.spectrum or mixing.spectrum(topologies.complete(problem.n))
     curvature = problem.curvature[0]
     offsets = spectrum.to_modes(problem.target)
-    begin = spectrum.to_modes(np.broadcast_to(np.asarray(start, float), offsets.shape))
+    start = np.broadcast_to(np.asarray(start, float), offsets.shape)
+    _require(name in _FROM_ANY_START or (start == start[0]).all())
+    begin = spectrum.to_modes(start)
     parts = []
     for h in np.unique(curvature):
         part = moments.ModeMoments(model.make(float(h), learning_rate))

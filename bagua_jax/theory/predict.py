@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -25,7 +26,17 @@ from bagua_jax.theory.problems import Quadratic
 __all__ = ["COVERED", "Prediction", "Trajectory", "predict", "trajectory"]
 
 
-class Prediction(NamedTuple):
+class _Fields(NamedTuple):
+    rate: float
+    floor: float
+    consensus: float
+    largest_learning_rate: float
+    bytes_per_step: float
+    steps_to_target: float | None = None
+    bytes_to_target: float | None = None
+
+
+class Prediction(_Fields):  # unlike a named tuple, its subclass takes attributes
     r"""The behaviour of an algorithm on a quadratic.
 
     Each field is a number, or an array if :func:`predict` was given arrays.
@@ -46,13 +57,21 @@ class Prediction(NamedTuple):
         bytes_to_target: bytes that a worker sends in these steps.
     """
 
-    rate: float
-    floor: float
-    consensus: float
-    largest_learning_rate: float
-    bytes_per_step: float
-    steps_to_target: float | None = None
-    bytes_to_target: float | None = None
+    _of_loss = math.nan, math.nan
+
+    @property
+    def gap(self) -> float:
+        r"""The limit of :math:`E f(\bar x) - f^\star`, at the moment of ``floor``.
+
+        Here f is the workers' mean loss, and :math:`\bar x` their mean model. It is no
+        field of the tuple, so a copy by ``_replace`` has NaN.
+        """
+        return self._of_loss[0]
+
+    @property
+    def gradient_norm_sq(self) -> float:
+        r"""The limit of :math:`E\|\nabla f(\bar x)\|^2`, like :attr:`gap`."""
+        return self._of_loss[1]
 
     @property
     def standard_error(self) -> "Prediction | None":
@@ -61,7 +80,7 @@ class Prediction(NamedTuple):
 
 
 class _Estimate(Prediction):
-    """A prediction from samples of random steps. Unlike a tuple it takes attributes."""
+    """A prediction from samples of random steps."""
 
     _standard_error: Prediction | None = None
 
@@ -77,10 +96,18 @@ class Trajectory(list[tuple[int, moments.Energies]]):
     it has the columns ``steps``, ``total``, ``mean`` and ``consensus``.
 
     Attributes:
+        gap: the expected mean loss at the workers' mean model, minus its minimum,
+            [T, ...].
+        gradient_norm_sq: the expected squared norm of its gradient there, [T, ...].
         standard_error: of ``total`` [T, ...] if this is an estimate; ``None`` if exact.
+        standard_errors: the same for ``total``, ``consensus``, ``gap`` and
+            ``gradient_norm_sq``, as a dict with these keys; ``None`` if exact.
     """
 
+    gap: np.ndarray
+    gradient_norm_sq: np.ndarray
     standard_error: np.ndarray | None = None
+    standard_errors: dict[str, np.ndarray] | None = None
 
     @property
     def steps(self) -> np.ndarray:
@@ -156,16 +183,19 @@ def predict(
         options: arguments of the algorithm's factory, or keywords for ``make``. For a
             name, ``axis_name`` is ignored, and a compressor may be text, such as
             ``"randk(0.5)"``.
-        learning_rate: gamma >= 0; a number or an array.
+        learning_rate: gamma >= 0; a number or an array. With 0, gossip is average
+            consensus: ``rate`` is that of the workers' differences, and the floor
+            includes the distance of their mean start from the optimum.
         momentum: heavy-ball momentum beta of the SGD that a name is chained with; a
             number, or an array that broadcasts against the learning rates.
-        start: x_0, equal on all workers; a number or [d]. For a problem from a loss it
-            is a number or like its ``params``, which are the default.
+        start: x_0; a number, [d], or [n, d] with a row for each worker. For a problem
+            from a loss it is a number or like its ``params``, which are the default.
         target: a value of :math:`\tfrac1n \sum_i E\|x_i - x^\star\|^2` to reach.
         **more_options: options as keywords, such as ``topology="ring"``.
 
     Returns:
         The prediction; its fields have the shape of the learning rates and momenta.
+        So have its attributes ``gap`` and ``gradient_norm_sq``.
 
     Raises:
         ValueError: if the algorithm rejects the options, is not linear, has steps that
@@ -209,12 +239,12 @@ def predict(
         found = {}
         for beta, rates in _by_momentum(pairs).items():
             cases = _cases(algorithm, problem, options, rates, beta, start)
-            if cases is None:
+
+            def read(rates, largest=None, beta=beta):
                 code = _code(_arguments.maker(algorithm, options, beta), problem, start)
-                each = _derived.predictions(code, rates, target)
-            else:
-                largest = cases[0].largest_learning_rate()
-                each = [(_values(case, largest, target), None) for case in cases]
+                return _derived.predictions(code, rates, target, largest)
+
+            each = read(rates) if cases is None else _closed(cases, rates, target, read)
             found |= {(rate, beta): one for rate, one in zip(rates, each, strict=True)}
     if isinstance(problem, LossProblem) and problem._expansion.miss:
         warn(
@@ -222,21 +252,56 @@ def predict(
             "near the optimum, for small learning rates. Check it with theory.simulate."
         )
     values, errors = zip(*(found[pair] for pair in pairs), strict=True)
-    result = _stack_results([_prediction(v, v[4], target) for v in values], shape)
-    if all(e is None for e in errors):
+
+    def stacked(kind: type, rows: Any) -> Any:
+        both = zip(rows, values, strict=True)
+        each = [_prediction(row[:6], v[4], target) for row, v in both]
+        result = kind(*_stack_results(each, shape))
+        of_loss = _of_loss(problem, np.array([row[6:] for row in rows]), shape)
+        result._of_loss = of_loss if shape else tuple(map(float, of_loss))
         return result
-    errors = [np.zeros(6) if e is None else e for e in errors]
-    estimate = _Estimate(*result)
-    estimate._standard_error = _stack_results(
-        [_prediction(e, v[4], target) for v, e in zip(values, errors, strict=True)],
-        shape,
-    )
+
+    if all(e is None for e in errors):
+        return stacked(Prediction, values)
+    estimate = stacked(_Estimate, values)
+    errors = [np.zeros(8) if e is None else e for e in errors]
+    estimate._standard_error = stacked(Prediction, errors)
     return estimate
+
+
+def _closed(
+    cases: list[_closed_forms.Case],
+    rates: list[float],
+    target: float | None,
+    read: Callable[..., list[_derived.Found]],
+) -> list[Any]:
+    """Return the results of closed forms, or ``read`` the code where they have none."""
+    largest = cases[0].largest_learning_rate()
+    found = []
+    for rate, case in zip(rates, cases, strict=True):
+        # To a closed form, the mean that the rate 0 conserves looks unstable.
+        if case := case if rate else _closed_forms.Consensus.of(case):
+            found.append((_values(case, largest, target), None))
+        else:
+            found += read([rate], largest)
+    return found
+
+
+def _of_loss(
+    problem: Quadratic | LossProblem, rows: np.ndarray, shape: tuple[int, ...]
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return the last two columns, the gap and the gradient, in this shape."""
+    gap, gradient = rows.T[-2:].reshape(2, *shape)
+    if isinstance(problem, LossProblem) and problem._has_foreign_gradient:
+        gap = gap * math.nan
+    return gap, gradient
 
 
 def _values(case: _closed_forms.Case, largest: float, target: float | None) -> tuple:
     steps = None if target is None else case.steps_to(target)
-    return case.rate, *case.floor(), largest, case.model.bytes_per_step, steps
+    floor, consensus, *of_loss = case.floor()
+    sent = case.model.bytes_per_step
+    return case.rate, floor, consensus, largest, sent, steps, *of_loss
 
 
 def _prediction(values: Any, bytes_per_step: float, target: float | None) -> Prediction:
@@ -259,7 +324,7 @@ def trajectory(
     start: Any = _arguments.START,
     **more_options: Any,
 ) -> Trajectory:
-    """Predict the expected squared errors up to a step: values, not bounds.
+    """Predict the expected squared errors and the gap up to a step: values, not bounds.
 
     All other arguments are those of :func:`predict`. The steps need not repeat, so the
     learning rate may be an optax schedule. A loss must be quadratic.
@@ -305,14 +370,20 @@ def trajectory(
         (
             t,
             _stack_results(
-                [moments.Energies(*map(float, p[t][0])) for p in paths], shape
+                [moments.Energies(*map(float, p[t][0][:2])) for p in paths], shape
             ),
         )
         for t in times
     )
-    if any(path[0][1] is not None for path in paths):
-        errors = [[path[t][1] or 0.0 for path in paths] for t in times]
-        result.standard_error = np.reshape(errors, (len(times), *shape))
+    values, errors = zip(*(path[t] for t in times for path in paths), strict=True)
+    shape = len(times), *shape
+    result.gap, result.gradient_norm_sq = _of_loss(problem, np.array(values), shape)
+    if any(e is not None for e in errors):
+        table = np.array([np.zeros(4) if e is None else e for e in errors])
+        columns = *table.T[:2].reshape(2, *shape), *_of_loss(problem, table, shape)
+        names = "total", "consensus", "gap", "gradient_norm_sq"
+        result.standard_errors = dict(zip(names, columns, strict=True))
+        result.standard_error = result.standard_errors["total"]
     return result
 
 

@@ -7,7 +7,9 @@ share, so training and predictions use the same function.
 from typing import Any, NamedTuple
 
 import numpy as np
+from jax.core import Tracer
 
+from bagua_jax._internal import arguments
 from bagua_jax._internal.warning import warn
 
 __all__ = [
@@ -98,6 +100,37 @@ class Quadratic(NamedTuple):
     def strong_convexity(self) -> float:
         """Mu, the smallest curvature of the mean loss."""
         return float(self.curvature.mean(0).min())
+
+    @property
+    def least_loss(self) -> float:
+        """The mean loss at the optimum."""
+        return self.loss(self.optimum)
+
+    def gap(self, x: Any) -> Any:
+        """Return the mean loss minus its minimum, [...], for models x [..., d].
+
+        The result is in float64. In a traced function it has the precision of JAX.
+
+        Example:
+            >>> quadratic(2, [1.0, 4.0]).gap([[0.0, 0.0], [2.0, 1.0]]).tolist()
+            [0.0, 4.0]
+        """
+        return self._weighted_squares(x, self.curvature.mean(0) / 2)
+
+    def gradient_norm_sq(self, x: Any) -> Any:
+        """Return the squared norm of the mean loss's gradient, like :meth:`gap`."""
+        return self._weighted_squares(x, self.curvature.mean(0) ** 2)
+
+    def _weighted_squares(self, x: Any, weights: np.ndarray) -> Any:
+        x = x if isinstance(x, Tracer) else np.asarray(x, float)
+        arguments.require(
+            x.shape[-1:] == (self.d,),
+            f"quadratic: models must have the shape [..., d] with d={self.d}",
+            x.shape,
+            "Put further axes in front.",
+        )
+        row = (1,) * (x.ndim - 1) + (self.d,)
+        return ((x - self.optimum.reshape(row)) ** 2 * weights.reshape(row)).sum(-1)
 
     def gradient(self, x: Any, noise: Any = 0.0) -> Any:
         """Return the gradients of all workers at their own x [n, d]."""

@@ -70,7 +70,16 @@ def task_of(problem: "LossProblem") -> Task:
         return found
 
     title = f"a loss of {problem.d:,} parameters on {len(owners):,} rows"
-    return Task(title, init, loss, data, _Evaluation(problem))
+    return Task(title, init, loss, data, _Evaluation(problem, parts=(init, loss, data)))
+
+
+def problem_of(task: Task) -> "LossProblem | None":
+    """Undo :func:`task_of`; ``None`` for another task, or one with a replaced part."""
+    evaluate = task.evaluate
+    if isinstance(evaluate, _Evaluation):
+        if task == Task(task.title, *evaluate.parts, evaluate):
+            return evaluate.problem
+    return None
 
 
 def _without_optimum(problem: "LossProblem", reason: ValueError) -> str:
@@ -88,6 +97,7 @@ class _Evaluation:
 
     problem: "LossProblem"
     is_complete: bool = True
+    parts: tuple[Any, Any, Any] = dataclasses.field(compare=False, kw_only=True)
 
     def __call__(self, params: Any, test: dict[str, Any]) -> dict[str, jax.Array]:
         of_workers = jax.vmap(self.problem._full.value_and_grad, (None, 0))

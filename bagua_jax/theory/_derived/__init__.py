@@ -9,7 +9,8 @@ states of all workers. Its results on unit vectors are its matrix.
 - ``rows`` holds the gradients of a loss, and ``minibatches`` their exact noise;
 - ``directions`` reduces a round, and ``stability`` finds its factor and its limit;
 - ``model`` joins these for a learning rate, and ``conditioning`` warns of rounding;
-- ``edge``, ``target`` and ``traffic`` find the largest rate, the steps and the bytes.
+- ``edge``, ``target`` and ``traffic`` find the largest rate, the steps and the bytes;
+- ``curves`` predicts one training run, with ``noise_free`` if it needs no matrices.
 """
 
 import contextlib
@@ -35,9 +36,15 @@ Found = tuple[np.ndarray, np.ndarray | None]
 
 
 def predictions(
-    code: Code, rates: Sequence[float], target: float | None
+    code: Code,
+    rates: Sequence[float],
+    target: float | None,
+    known_limit: float | None = None,
 ) -> list[Found]:
-    """Return the first six fields of a ``Prediction`` for each learning rate."""
+    """Return a ``Prediction``'s first six fields, gap and gradient, for each rate.
+
+    A ``known_limit`` saves the search for the largest learning rate.
+    """
     if doubt := conditioning.doubt(code, rates):  # first, as it may explain a refusal
         warn(f"predict: {doubt}")
     found = {}
@@ -46,7 +53,10 @@ def predictions(
             found[rate] = code.at(rate, lambda model: _limit(model, target, notes))
         is_random = any(errors is not None for _, errors, _ in found.values())
         try:
-            largest = edge.largest_rate(code, is_random)
+            if known_limit is None:
+                largest = edge.largest_rate(code, is_random)
+            else:
+                largest = known_limit, 0.0
         except ValueError as error:
             notes.add(f"largest_learning_rate is NaN, because at another rate {error}.")
             largest = math.nan, math.nan
@@ -65,17 +75,11 @@ def predictions(
 
 
 def paths(code: Code, rates: Sequence[float], steps: int) -> list[dict[int, Found]]:
-    """Return, for each learning rate and by time, the errors of mean and consensus.
-
-    A standard error is that of their sum.
-    """
+    """Return, for each learning rate and by time, the results of :func:`estimate`."""
 
     def use(model: Model) -> dict[int, Found]:
         _note_draws(model, notes)
-        return {
-            t: (rounds.unbiased(e), _error(model, e.sum(1)))
-            for t, e in model.path(steps)
-        }
+        return {t: estimate(model, energies) for t, energies in model.path(steps)}
 
     with reading("predict") as notes:
         return [code.at(rate, use, steps=steps) for rate in rates]
@@ -123,7 +127,8 @@ def _one_thread() -> contextlib.AbstractContextManager[object]:
     return threadpool_limits(1, "blas")
 
 
-def _note_draws(model: Model, notes: set[str]) -> None:
+def note_rare_rows(model: Model, notes: set[str]) -> None:
+    """Note if an estimate may have missed rows that matter."""
     rows = model.reader.rows
     if rows and (length := model.timing.random_round):
         if rows.has_rare_rows(length * model.sample_count(model.samples) // 2):
@@ -132,6 +137,10 @@ def _note_draws(model: Model, notes: set[str]) -> None:
                 "the standard errors can be too small. Use a smaller table, or remove "
                 "its outliers."
             )
+
+
+def _note_draws(model: Model, notes: set[str]) -> None:
+    note_rare_rows(model, notes)
     if model.timing.has_fixed_draw:
         notes.add(
             "the algorithm draws random numbers once, or with the same key in every "
@@ -162,28 +171,42 @@ def _error(model: Model, variants: np.ndarray) -> np.ndarray | None:
     return rounds.standard_error(variants) if model.timing.random_round else None
 
 
+def estimate(model: Model, energies: np.ndarray) -> Found:
+    """Return mean, consensus, gap and squared gradient norm from their variants.
+
+    The first standard error is that of the sum of mean and consensus.
+    """
+    if not model.timing.random_round:
+        return energies[0], None
+    distances, of_loss = np.hsplit(energies, 2)
+    values = np.r_[rounds.unbiased(distances), rounds.unbiased(of_loss)]
+    of_total = rounds.standard_error(distances.sum(1))
+    return values, np.r_[of_total, rounds.standard_error(energies[:, 1:])]
+
+
 def _limit(
     model: Model, target: float | None, notes: set[str]
 ) -> tuple[np.ndarray, np.ndarray | None, range]:
-    """Return rate, floor, consensus and steps; their errors; and some whole rounds."""
+    """Return rate, floor, consensus, steps, gap, gradient; errors; some rounds."""
     _note_draws(model, notes)
     _judge_rounding(model, notes)
     period = model.timing.period or 1
     rate, floors = model.factors.max(1) ** (1 / period), model.floors()
+    totals = floors[:, :2].sum(1)
     steps = np.full(len(rate), math.nan)
     if target is not None:
-        steps = _steps_to(model, target, period, floors.sum(1))
+        steps = _steps_to(model, target, period, totals)
         if math.isnan(steps[0]):
             notes.add(
                 f"the target {target:g} is not reached in {targets.WALKED:,} rounds, "
                 "and the state is too large to search further, so steps_to_target is "
                 "NaN. If the floor is lower, estimate it from the rate."
             )
-    mean, consensus = rounds.unbiased(floors)
-    variants = np.column_stack([rate, floors.sum(1), floors[:, 1], steps])
+    (mean, consensus, *of_loss), _ = estimate(model, floors)
+    variants = np.column_stack([rate, totals, floors[:, 1], steps, floors[:, 2:]])
     count = -(-16384 // period) if model.timing.random_round else 1
     times = range(model.warmup, model.warmup + count * period)
-    values = np.array([rate[0], mean + consensus, consensus, steps[0]])
+    values = np.array([rate[0], mean + consensus, consensus, steps[0], *of_loss])
     return values, _error(model, variants), times
 
 
@@ -193,7 +216,8 @@ def _steps_to(
     """Return the steps to a target for each variant."""
     steps = np.full(len(model.factors), math.inf)
     for t, energies in model.path(model.warmup):
-        steps = np.minimum(steps, np.where(energies.sum(1) <= target, t, math.inf))
+        is_reached = energies[:, :2].sum(1) <= target
+        steps = np.minimum(steps, np.where(is_reached, t, math.inf))
     readers = np.concatenate([model.reader.to_mean, model.reader.to_consensus], 1)
     for k in np.flatnonzero(np.isinf(steps)):
         limits = [each[k] for each in model.limits]

@@ -15,7 +15,7 @@ import numpy as np
 from bagua_jax.theory._derived import probes
 from bagua_jax.theory._derived.probes import Prober
 from bagua_jax.theory._derived.rows import Rows
-from bagua_jax.theory._derived.step import NoPredictionError, quick_jit
+from bagua_jax.theory._derived.step import NoPredictionError, NotLinearError, quick_jit
 from bagua_jax.theory._derived.timing import Timing
 from bagua_jax.theory.problems import Quadratic
 
@@ -102,6 +102,7 @@ class Reader:
             parameters come first.
         to_mean, to_consensus: [blocks, rows, m + 1]. The squared norms of their
             products with z add up to the two parts of the error.
+        readers: these two, and such rows for the gap and the squared gradient norm.
     """
 
     def __init__(
@@ -139,6 +140,12 @@ class Reader:
         self.to_mean = error.mean(1)
         spread = (error - self.to_mean[:, None]) / np.sqrt(n)
         self.to_consensus = spread.reshape(blocks, -1, m + 1)
+        if rows:
+            of_loss = (factor @ self.to_mean for factor in rows.loss_factors)
+        else:
+            h = problem.curvature.mean(0).reshape(blocks, -1, 1)
+            of_loss = np.sqrt(h / 2) * self.to_mean, h * self.to_mean
+        self.readers = self.to_mean, self.to_consensus, *of_loss
 
     def _results(self, rate, points, clock, keys, hessians):
         size, clocks = self._step.size, np.flatnonzero(self._is_clock)
@@ -164,6 +171,7 @@ class Reader:
         ``batches`` [N, n, d, d + 1] are matrices of the rows; by default their mean.
         """
         count, parts = len(clocks), []
+        rate = float(rate)  # a float of NumPy would compile the program again
         if self.rows and batches is None:
             batches = np.broadcast_to(self.rows.mean, (count, *self.rows.mean.shape))
         for begin in range(0, count, self._batch):
@@ -204,7 +212,7 @@ class Reader:
         ).all():
             if len(self.entries) > 1:
                 raise CoupledError
-            raise NoPredictionError(
+            raise NotLinearError(
                 "it is not linear. Its results for unit vectors do not add up to the "
                 "result for their sum"
             )

@@ -3,7 +3,7 @@
 import functools
 import math
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Any, TypeVar
 
 import numpy as np
@@ -37,6 +37,7 @@ SAMPLES = 4096
 FEWEST_SAMPLES = 256
 _SAMPLED_NUMBERS = 2**24  # in all sampled matrices
 _SLOW_SAMPLED = 2**12  # parts x m^2 x steps of a random round
+_SLOW_RANDOM_PART = 40  # m; a random round can have m^2 independent matrices
 _SLOW_EXACT = 2**28  # parts x m^3
 _SLOW_ROUND = 2**23  # m^2 x steps of a period, on a loss
 _MAX_ROUND = 2**28
@@ -103,12 +104,33 @@ class Code:
             if step is None:  # outside of the handler, so a mistake is shown only once
                 self._is_traced = False
                 return self._prober(rate)
-            numbers = int(step.is_float.sum())
-            self._require_small(numbers)
-            if self.rows:  # the size is known before the tests of linearity
-                self._announce_if_slow(1, numbers, int(step.rereads_batch))
-            self._probers[fixed] = Prober(step, self.problem, self.x, chunk=32)
+            self._probers[fixed] = self._new_prober(step)
         return self._probers[fixed]
+
+    def _new_prober(self, step: Step) -> Prober:
+        self._check_size(step)
+        return Prober(step, self.problem, self.x, chunk=32)
+
+    def _check_size(self, step: Step) -> None:
+        numbers = int(step.is_float.sum())
+        self._require_small(numbers)
+        if self.rows:  # the size is known before the tests of linearity
+            self._announce_if_slow(1, numbers, int(step.rereads_batch))
+
+    def _find_timing(self, prober: Prober, rate: float, steps: int | None) -> Timing:
+        """Find the timing, and test linearity; this may raise ``MoreDataError``."""
+        if self._timing and self._timing.period and steps is None:
+            found = timing.again(prober, rate, self._timing)
+        else:
+            found = timing.find(prober, rate, steps)
+        if self._timing is None:
+            times = telling_times(prober.step, found.warmup, found.period or 1, steps)
+            self._require_linear_in_float32(
+                self.make, prober.step, self.problem, rate, times, self.rows
+            )
+            self._require_linear_when_large(rate, times)
+            self._timing = found
+        return found
 
     def at(
         self,
@@ -127,17 +149,7 @@ class Code:
         prober = self._prober(rate)
         while True:
             try:
-                if self._timing and self._timing.period and steps is None:
-                    found = timing.again(prober, rate, self._timing)
-                else:
-                    found = timing.find(prober, rate, steps)
-                if self._timing is None:
-                    times = _telling_times(prober.step, found, steps)
-                    self._require_linear_in_float32(
-                        self.make, prober.step, self.problem, rate, times, self.rows
-                    )
-                    self._require_linear_when_large(rate, times)
-                self._timing = self._timing or found
+                found = self._find_timing(prober, rate, steps)
                 if prober not in self._readers:
                     self._readers[prober] = Reader(
                         prober, self.problem, self._by_element, self.rows
@@ -160,6 +172,7 @@ class Code:
         sampled = parts * m * m * random_round
         is_long = bool(self.rows) and period > 16 and m * m * period >= _SLOW_ROUND
         is_slow = is_long or sampled >= _SLOW_SAMPLED or parts * m**3 >= _SLOW_EXACT
+        is_slow |= bool(random_round) and m >= _SLOW_RANDOM_PART
         if self._is_announced or not is_slow:
             return
         self._is_announced = True
@@ -170,7 +183,8 @@ class Code:
         print(
             f"theory: this prediction may take minutes. It "
             f"{'samples' if sampled else 'uses'} matrices of {m} x {m} numbers. To be "
-            f"faster, use fewer {' or '.join(smaller)}.",
+            f"faster, use fewer {' or '.join(smaller)}, or measure with "
+            "theory.simulate.",
             file=sys.stderr,
             flush=True,
         )
@@ -193,7 +207,7 @@ class Code:
             try:
                 timing.visit(Prober(step, problem, 0 * problem.target, 4), rate, times)
             except NoPredictionError as error:
-                raise NoPredictionError(f"in float32 {error}") from None
+                raise type(error)(f"in float32 {error}") from None
 
     def _require_linear_when_large(self, rate: float, times: list[int]) -> None:
         """Test a larger matrix of parameters: a codec may be exact for few elements."""
@@ -219,11 +233,11 @@ class Code:
             return
 
 
-def _telling_times(step: Step, found: Timing, steps: int | None) -> list[int]:
+def telling_times(step: Step, warmup: int, period: int, steps: int | None) -> list[int]:
     """Return the steps that end a period, or at which the code may switch."""
     numbers = step.whole_numbers(compared=True)[-10:]
     times = {t + k for t in numbers for k in (-1, 0)}
-    times |= {t + (found.period or 1) - 1 for t in (0, found.warmup, *numbers)}
+    times |= {t + period - 1 for t in (0, warmup, *numbers)}
     return sorted(t for t in times if steps is None or t < steps)
 
 
@@ -320,7 +334,7 @@ class Model:
         return [[State(z, np.zeros((len(z),) * 2))] * count for z in self._start()]
 
     def _energies(self, states: list[list[State]]) -> np.ndarray:
-        readers = self.reader.to_mean, self.reader.to_consensus
+        readers = self.reader.readers
         return np.sum(
             [
                 [[state.energy(rows[j]) for rows in readers] for state in variants]
@@ -329,14 +343,17 @@ class Model:
             0,
         )
 
-    def path(self, steps: int) -> Iterator[tuple[int, np.ndarray]]:
-        """Yield times, and the errors of the mean and of consensus [variants, 2]."""
+    def path(
+        self, steps: int, at: Container[int] | None = None
+    ) -> Iterator[tuple[int, np.ndarray]]:
+        """Yield all times, or 0 and some, with the readers' energies [variants, 4]."""
         states = self._first_states()
         yield 0, self._energies(states)
         times = range(steps // (self.timing.random_round or 1))
         progress = counted(times, "theory: round {} of {}")
         for _, (t, later, _) in zip(progress, self._walk(states, steps), strict=True):
-            yield t, self._energies(later)
+            if at is None or t in at:
+                yield t, self._energies(later)
 
     def _walk(self, states: list[list[State]], end: int) -> Iterator[_Stage]:
         for t, each in self._rounds(end):
@@ -348,8 +365,13 @@ class Model:
         """The variants of the recursion after the warm-up, for each block."""
         step = self._prober.step
         count = step.shape[0] // len(self.reader.entries)  # dimensions of a block
-        models = np.random.default_rng(0).standard_normal((count, *step.shape))
-        others = np.stack([self._start(np.tile(x, (step.n, 1))) for x in models], -1)
+        # Without gradients, only the differences between workers can move.
+        has_gradients = self.rate and any(x.reach.any() for x, *_ in self._repeated)
+        distinct = 1 if has_gradients else step.n
+        rng = np.random.default_rng(0)
+        models = rng.standard_normal((count, distinct, *step.shape))
+        starts = models.repeat(step.n // distinct, 1)
+        others = np.stack([self._start(x) for x in starts], -1)
         states = self._first_states()
         for stage in self._walk(states, self.warmup):
             _, states, means = stage
@@ -395,10 +417,10 @@ class Model:
         return float(np.max(distances) / (size or 1.0) - of_float64)
 
     def floors(self) -> np.ndarray:
-        """Return the limits of the errors of mean and consensus [variants, 2]."""
-        found = np.zeros((len(self.factors), 2))
+        """Return the limits of the readers' energies [variants, 4]."""
+        found = np.zeros((len(self.factors), 4))
         for j, each in enumerate(self.limits):
-            readers = self.reader.to_mean[j], self.reader.to_consensus[j]
+            readers = [rows[j] for rows in self.reader.readers]
             for k, limit in enumerate(each):
                 settles = self.factors[k, j] < STABLE or not len(limit.noise)
                 found[k] += limit.energies(*readers) if settles else math.inf

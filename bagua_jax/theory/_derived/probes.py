@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax.theory._derived.step import NoPredictionError, Step, quick_jit
+from bagua_jax.theory._derived.step import NotLinearError, Step, quick_jit
 from bagua_jax.theory.problems import Quadratic
 
 REAL = np.array([2**32 - 1, 0], np.uint32)
@@ -55,7 +55,9 @@ class Prober:
         target_size: the largest absolute target of the problem.
     """
 
-    def __init__(self, step: Step, problem: Quadratic, x: np.ndarray, chunk: int):
+    def __init__(
+        self, step: Step, problem: Quadratic, x: np.ndarray, chunk: int, effort: int = 0
+    ):
         self.step, self._chunk = step, chunk
         self.is_data = np.arange(step.size) < step.params
         self.target_size = float(abs(problem.target).max())
@@ -64,9 +66,9 @@ class Prober:
         flat = (np.broadcast_to(a, problem.target.shape).ravel() for a in arrays)
         pool = rng.standard_normal((_POOL, step.size + step.params))
         self._given = jax.device_put((*flat, pool))
-        self._scan = quick_jit(functools.partial(_scan, step))
+        self._scan = quick_jit(functools.partial(_scan, step), effort)
         start = quick_jit(step.start)
-        self.start = lambda rate, x=x: np.asarray(start(rate, x))
+        self.start = lambda rate, x=x: np.asarray(start(float(rate), x))
 
     def run(
         self,
@@ -85,10 +87,11 @@ class Prober:
                 these, the clock runs.
 
         Raises:
-            NoPredictionError: if a step is not linear.
+            NotLinearError: if a step is not linear.
             MoreDataError: after the run, if ``is_data`` has grown.
         """
         count, known, chunk = len(times), self.is_data, self._chunk
+        rate = float(rate)  # a float of NumPy would compile the program again
         first = self.start(rate)
         keys = np.broadcast_to(keys, (count, 2))
         clocks = np.zeros((0, (~known).sum())) if clocks is None else clocks
@@ -118,13 +121,13 @@ class Prober:
         for t in np.flatnonzero(~(faults[:, 0] <= 1))[:1]:
             _, share, entry, size = faults[t]
             seen = f"misses the sum of the results by {100 * share:.2g} %"
-            raise NoPredictionError(
+            raise NotLinearError(
                 f"it is not linear. In step {times[t]}, for a sum of two inputs of "
                 f"size {size:.0e}, {self.step.name_of(int(entry))} "
                 f"{seen if np.isfinite(share) else 'is not finite'}"
             )
         for entry in np.flatnonzero(is_data & ~self.step.is_float)[:1]:
-            raise NoPredictionError(
+            raise NotLinearError(
                 f"it is not linear. {self.step.name_of(int(entry))} holds integers "
                 "that depend on the gradients"
             )

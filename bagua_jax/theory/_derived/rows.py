@@ -168,6 +168,14 @@ class Rows:
         self._batch_size = batch_size
         self.is_noisy = each.differ()
 
+    @functools.cached_property
+    def loss_factors(self) -> tuple[np.ndarray, np.ndarray]:
+        """Two M [d, d]; |M (x - optimum)|^2 is the gap, and the squared gradient."""
+        hessian = self.full.mean(0)[:, :-1]
+        units = np.sqrt(abs(hessian.diagonal()))  # so flat directions keep their digits
+        values, axes = np.linalg.eigh(hessian / np.outer(units, units))
+        return (axes * np.sqrt(values.clip(0) / 2)).T * units, hessian
+
     def of_like_scale(self) -> Quadratic:
         """Return a quadratic with the same optimum and largest curvature."""
         n, d, _ = self.mean.shape

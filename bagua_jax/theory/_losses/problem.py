@@ -1,5 +1,6 @@
 """A problem from any loss and the workers' data."""
 
+import copy
 import functools
 import math
 from collections.abc import Callable
@@ -11,11 +12,17 @@ import numpy as np
 from jax.core import eval_context
 
 from bagua_jax._internal import arguments
+from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.theory import _derived
 from bagua_jax.theory._derived.rows import Rows
 from bagua_jax.theory._losses import infimum, kinks, linear, optimum
+from bagua_jax.theory._losses.mean import MeanLoss
 from bagua_jax.theory._losses.traced import TracedLoss, is_float
 from bagua_jax.theory._losses.vectors import Layout
+
+FOREIGN_GRADIENT = (
+    "the gradient is not the derivative of the loss's value, as with stop_gradient"
+)
 
 
 class LossProblem:
@@ -67,6 +74,94 @@ class LossProblem:
             return self._layout.tree(self._minimum.copy())
         except _derived.NoPredictionError as error:
             raise ValueError(f"from_loss: {error}.") from None
+
+    @functools.cached_property
+    def least_loss(self) -> float:
+        """The least mean loss; a convex loss needs no unique optimum for it."""
+        if not isinstance(self._search, str):
+            with eval_context():
+                return float(self._mean.measure(self._search)[0])
+        if self._infimum is None:
+            raise ValueError(f"from_loss: no least loss is known, as {self._search}.")
+        return self._infimum
+
+    def gap(self, x: Any) -> Any:
+        """Return the mean loss minus its minimum, [...], for models with leading axes.
+
+        The result is in float64. In a traced function, such as ``observe``, it has the
+        precision of the models.
+
+        Raises:
+            ValueError: if x is not like ``params``, or no least loss is known.
+        """
+        x = self._layout.stacked(x)
+        if isinstance(self._search, str) or isinstance(self._hessians, str):
+            return self._mean.measure(x)[0] - self.least_loss
+        # This form subtracts no large numbers, so a small gap keeps its digits.
+        away = x - np.array(self._search, x.dtype, ndmin=x.ndim)
+        hessian = self._hessians.mean(0).astype(x.dtype)
+        return (in_full_precision(lambda: away @ hessian)() * away).sum(-1) / 2
+
+    def gradient_norm_sq(self, x: Any) -> Any:
+        """Return the squared norm of the mean loss's gradient, like :meth:`gap`."""
+        return self._mean.measure(self._layout.stacked(x))[1]
+
+    @property
+    def smoothness(self) -> float:
+        """The largest curvature of any worker's loss: ``L_max`` in a config."""
+        return self._constant("L_max")
+
+    @property
+    def strong_convexity(self) -> float:
+        """The smallest curvature of the mean loss: ``mu`` in a config."""
+        return self._constant("mu")
+
+    def _constant(self, name: str) -> float:
+        """Return ``L``, ``L_max`` or ``mu``, as the formulas of a config mean them."""
+        if isinstance(each := self._hessians, str):
+            raise ValueError(
+                f"from_loss: L and mu are not known, as {each}. Use a number of your "
+                "own."
+            )
+        values = np.linalg.eigvalsh(each if name == "L_max" else each.mean(0))
+        largest = float(abs(values).max())
+        if name != "mu":
+            return largest
+        rounding = (1e-6 if self._full.is_single else 1e-14) * largest
+        return float(values[0]) if abs(values[0]) > rounding else 0.0
+
+    @functools.cached_property
+    def _mean(self) -> MeanLoss:
+        return MeanLoss(self._full, self._columns)
+
+    @functools.cached_property
+    def _hessians(self) -> np.ndarray | str:
+        """The workers' Hessians [n, d, d] if the loss is quadratic; or why not."""
+        with eval_context():
+            try:
+                near = self._expansion
+            except _derived.NoPredictionError:
+                return "the problem has more than 2,048 workers x parameters"
+            if near.miss:
+                return "the loss is not quadratic"
+            if self._has_foreign_gradient:
+                return FOREIGN_GRADIENT
+        return near.whole[..., :-1]
+
+    @functools.cached_property
+    def _has_foreign_gradient(self) -> bool:
+        """Whether the gradient is linear, but not the derivative of the loss."""
+        return not self._expansion.miss and not self._mean.follows(self._expansion)
+
+    def _with_batch_size(self, size: int | None) -> "LossProblem":
+        """Return the problem with other batches; errors are those of `_loss_on`."""
+        if size == self._batch_size:
+            return self
+        other = copy.copy(self)
+        vars(other).pop("_rows", None)
+        other._batch_size = size
+        other._batch = self._loss_on(size or self._samples)
+        return other
 
     @property
     def _minimum(self) -> np.ndarray:
@@ -185,6 +280,11 @@ def from_loss(
         is computed on first use, for at most 2,048 parameters. That raises a
         ``ValueError`` if the minimum is not unique, or the loss is not smooth there.
 
+        ``gap(x)`` and ``gradient_norm_sq(x)`` measure models with any leading axes by
+        the mean loss, whose minimum is ``least_loss``. A quadratic loss with at most
+        2,048 workers x parameters also has ``smoothness``, the largest curvature of any
+        worker, and ``strong_convexity``, the smallest of the mean loss.
+
     Raises:
         ValueError: if shapes or types do not fit, or the loss is not one number.
 
@@ -197,6 +297,8 @@ def from_loss(
         >>> found = theory.predict("gradient_allreduce", problem, learning_rate=0.4)
         >>> problem.optimum.round(9).item(), round(found.floor, 9)
         (3.0, 0.125)
+        >>> problem.gap([3.0, 5.0]).round(9).tolist(), round(found.gap, 9)
+        ([0.0, 2.0], 0.0625)
     """
     if batch_size is not None:
         cure = "Leave it out for the full gradient."

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.core import Tracer
 
 from bagua_jax._internal import arguments, extra_args
 
@@ -49,6 +50,27 @@ class Layout:
             "Leave it out to start from these params.",
         )
         return np.concatenate([x.reshape(*leading, -1) for x in parts], -1)
+
+    def stacked(self, models: Any) -> Any:
+        """Return models with any leading axes as [..., d]; float64 unless traced."""
+        try:
+            leaves = self.structure.flatten_up_to(models)
+        except ValueError:
+            leaves = []
+        is_traced = any(isinstance(x, Tracer) for x in leaves)
+        xp = jnp if is_traced else np
+        leaves = [xp.asarray(x, None if is_traced else float) for x in leaves]
+        found = [x.shape for x in leaves]
+        leading = found[0][: len(found[0]) - len(self.shapes[0])] if found else ()
+        arguments.require(
+            found == [leading + shape for shape in self.shapes],
+            "from_loss: models must be like the problem's params, "
+            f"{self.structure.unflatten(self.shapes)}",
+            found or jax.tree.map(np.shape, models),
+            "Put further axes in front of each array.",
+        )
+        parts = zip(leaves, map(math.prod, self.shapes), strict=True)
+        return xp.concatenate([x.reshape(*leading, size) for x, size in parts], -1)
 
     def on_vectors(
         self, make: Callable[..., optax.GradientTransformation]

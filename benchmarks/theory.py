@@ -3,16 +3,22 @@
 Each call finds the convergence rate, the floor and the stability limit. Workers get
 rows that are sorted by label, and draw two in each step. A simulation checks the floor.
 The table ``a9a`` is random, with the size and density of that file and a logistic loss.
+
+With ``--lines``, it times the training of some runs instead, and then their theory.
 """
 
 import argparse
+import contextlib
+import io
 import sys
+import tempfile
 import time
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax import compressors, theory
+from bagua_jax import compressors, experiments, theory
 from bagua_jax.experiments.studies.measure import average
 
 # workers, learning rate
@@ -82,12 +88,51 @@ def row(table: str, name: str) -> str:
     )
 
 
+def time_lines() -> None:
+    """Print the CPU seconds of training, and of a figure's lines of theory."""
+    jax.config.update("jax_enable_compilation_cache", False)
+    rng = np.random.default_rng(0)
+    data = rng.normal(size=(8, 32, 10)), rng.normal(size=(8, 32))
+    problem = theory.from_loss(ridge, np.zeros(10), data, batch_size=2)
+    of_problem = {"task": problem, "sharding": "natural", "batch_size": 2}
+    linear = ["gradient_allreduce", "decentralized", "exact_diffusion"]
+    linear += [{"name": "local_sgd", "local_steps": 8}]
+    diana = {"name": "diana", "compressor": "randk(0.5, mask=private)"}
+    cases = {
+        "": {"algorithms": linear[:1], "workers": 2},  # pays for the imports
+        "`quadratic`, no noise": {"algorithms": linear},
+        "ridge regression, minibatches": {"algorithms": linear, **of_problem},
+        "`quadratic`, rand-k": {"algorithms": [diana]},
+    }
+    print("| problem | runs | training | lines | lines / training |")
+    print("|---|--:|--:|--:|--:|")
+    for name, fields in cases.items():
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            contextlib.redirect_stdout(io.StringIO()),
+        ):
+            begun = time.process_time()
+            runs = experiments.run("quadratic", output=folder, figures=False, **fields)
+            trained = time.process_time()
+            for run in runs:
+                run.theory()
+            lines = time.process_time() - trained
+        training = trained - begun
+        if name:
+            cells = f"{training:.1f} | {lines:.1f} | {lines / training:.2f}"
+            print(f"| {name} | {len(runs)} | {cells} |", flush=True)
+
+
 def main() -> None:
     """Print a table."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--table", choices=TABLES, default="diabetes")
     parser.add_argument("--only", nargs="+", choices=OPTIONS, default=[*OPTIONS][:4])
+    parser.add_argument("--lines", action="store_true", help="time run.theory()")
     args = parser.parse_args()
+    if args.lines:
+        time_lines()
+        return
     print("| workers x features | algorithm | floor | measured | limit | CPU seconds |")
     print("|---|---|--:|--:|--:|--:|")
     for name in args.only:

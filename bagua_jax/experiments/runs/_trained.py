@@ -7,7 +7,6 @@ task, which may have been in a notebook's cell. Only the types of a tree need th
 import ast
 import contextlib
 import dataclasses
-import glob
 import re
 import shutil
 import tempfile
@@ -24,13 +23,12 @@ from jax.tree_util import keystr
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import RunError
+from bagua_jax.experiments.runs import _as_trained
 from bagua_jax.experiments.runs._asynchronous import results
 from bagua_jax.experiments.runs._files import (
     checkpoint,
     encodings,
-    folders,
     format_1,
-    integrity,
 )
 from bagua_jax.experiments.runs._files.migrations import Arrays
 from bagua_jax.experiments.tasks._table_features import Encoding, encoding_of
@@ -114,13 +112,8 @@ class Trained:
     def _folder(self) -> Path:
         """Find the files of this very result; a later run may have replaced them."""
         folder = self.run.folder
-        name = f"{glob.escape(folder.stem)}-*"
-        for place in folder, *(folder.parent / folders.REPLACED).glob(name):
-            # The measured time tells two trainings of one config apart.
-            stored = integrity.glance(place / folders.SUMMARY)
-            times = stored.keys() & {"time/steps_per_s", "seconds"}
-            if times and all(stored[x] == self.summary.get(x) for x in times):
-                return place
+        if place := _as_trained.folder_of(folder, self.summary):
+            return place
         raise RunError(
             f"{folder} no longer holds this result. If it was moved, read it again "
             "with experiments.load."

@@ -123,7 +123,7 @@ class Finished(NamedTuple):
         is like a batch of the task.
 
         Raises:
-            ConfigError: if the task cannot be loaded.
+            ConfigError: if the task cannot be loaded, or its data have changed.
 
         Example::
 
@@ -132,12 +132,43 @@ class Finished(NamedTuple):
         import jax
 
         from bagua_jax.experiments._data import inputs, partitions
+        from bagua_jax.experiments.runs import _as_trained
 
-        data = inputs.data_of(self.run)
-        return [
-            jax.tree.map(operator.itemgetter(rows), data.train)
-            for rows in partitions.split(self.run, data)
-        ]
+        with _as_trained.command():
+            data = inputs.data_of(self.run)
+            _as_trained.require_own_data(self, "clients")
+            members = partitions.split(self.run, data)
+        return [jax.tree.map(operator.itemgetter(rows), data.train) for rows in members]
+
+    @_keywords.in_python
+    def theory(self) -> list[dict[str, Any]]:
+        """Predict the run's expected metrics, from the transform that has trained it.
+
+        It needs a linear method, and the task ``quadratic`` or a quadratic problem of
+        ``theory.from_loss``; see docs/theory.md. The prediction has no rounding errors,
+        so it can go on falling where a run levels off, in float32 at about 1e-7.
+
+        Returns:
+            Records like those of ``metrics``, on the evaluated steps: ``step`` and, if
+            the run records them, ``eval/gap`` or ``eval/excess_loss``, ``eval/loss``,
+            ``eval/gradient_norm_sq`` and ``consensus/distance_sq``. A run without any
+            noise also gets ``eval/distance_to_optimum``. For a method with random
+            draws they are estimates at the ends of its rounds, with standard errors
+            under keys such as ``eval/gap_error``.
+
+        Raises:
+            ConfigError: with the reason, if the theory does not cover the run, or if
+                its problem or its method has changed since.
+
+        Example::
+
+            last = run.theory()[-1]
+            print(last["eval/gap"], run.summary["eval/gap"])
+        """
+        from bagua_jax.experiments.runs import _as_trained, _theory
+
+        with _as_trained.command():
+            return _theory.of([self])
 
     @property
     def _trained(self) -> "Trained":

@@ -1,0 +1,264 @@
+"""Predict a finished run, from the transform that has trained it."""
+
+import dataclasses
+import json
+import warnings
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import jax
+import numpy as np
+import optax
+from optax.contrib import ScheduleFreeState
+
+from bagua_jax._internal import replication
+from bagua_jax._internal.local_steps import Briefing, ClientFacts
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._data import feed, inputs
+from bagua_jax.experiments.config import Run, _building, _caches, catalog, names
+from bagua_jax.experiments.config.messages import ConfigError, RunError
+from bagua_jax.experiments.runs import _as_trained
+from bagua_jax.experiments.runs._training import needs
+from bagua_jax.experiments.tasks import Task, _from_loss
+from bagua_jax.theory import _by_name, _names
+from bagua_jax.theory._by_name import AXIS
+from bagua_jax.theory._derived import curves
+from bagua_jax.theory._derived.step import NotLinearError
+from bagua_jax.theory._losses.problem import FOREIGN_GRADIENT, LossProblem
+from bagua_jax.theory.problems import Quadratic
+
+if TYPE_CHECKING:
+    from bagua_jax.experiments.runs.finished import Finished
+
+Records = list[dict[str, Any]]
+
+ERROR = "_error"
+"""The end of the key of a standard error."""
+
+# Any other field that a run has set is refused, and so is a field of a later version.
+_COVERED = frozenset(
+    "task workers where sharding batch_size compute seed steps epochs rounds "
+    "eval_every eval_workers algorithm optimizer".split()
+)
+_INSTEAD = {
+    "accumulate": "multiply batch_size by it",
+    "local_epochs": "use the algorithm's local_steps",
+    "seconds": "use steps",
+}
+_LINEAR = "The theory covers sgd with any momentum, and compressors such as randk"
+_DISTANCE = "eval/distance_to_optimum"
+
+
+@dataclasses.dataclass(frozen=True)
+class _Prediction:
+    curve: curves.Curve
+    least_loss: float | None  # the task quadratic records no loss
+
+
+_known: dict[str, _Prediction] = _caches.new()  # for further seeds and panels
+
+
+def of(runs: Sequence["Finished"]) -> Records:
+    """Return the mean prediction of runs that differ in their seed, within a command.
+
+    Raises:
+        ConfigError: with the reason, if one of them has none.
+    """
+    each = []
+    for done in runs:
+        try:
+            each.append({record["step"]: record for record in _of_run(done)})
+        except (ValueError, RunError) as error:
+            why = str(error).removesuffix(".")
+            raise ConfigError(
+                f"{done.label} has no theory: {why}."
+            ) from error.__cause__
+    # All estimates use the same samples, so their errors do not average out.
+    return [
+        {key: float(np.mean([x[step].get(key, 0) for x in each])) for key in record}
+        | {"step": step}
+        for step, record in each[0].items()
+        if all(step in x for x in each)
+    ]
+
+
+def _of_run(done: "Finished") -> Records:
+    _require_covered(done)
+    with _as_trained.unchanged(done) as run:
+        task = inputs.task_of(run)
+        problem = _from_loss.problem_of(task)
+        if problem is None and tasks._read_name(run.task)[0] != "quadratic":
+            raise ValueError(
+                "the theory covers the task quadratic, and problems of "
+                "theory.from_loss. Make one of a quadratic loss and its data"
+            )
+        measured = {
+            x["step"]: x for x in done.metrics if _DISTANCE in x or not x["step"]
+        }
+        found = _shared_prediction(run, task, problem, sorted(measured))
+    if len(measured) > 1 and not any(found.curve.points.keys() - {0}):
+        raise ValueError(
+            "its steps are random, and no evaluation is at the end of a round. Use a "
+            "multiple of the round's steps as eval_every"
+        )
+    return [_record(found, step, measured[step]) for step in found.curve.points]
+
+
+def _require_covered(done: "Finished") -> None:
+    if done.run is None or done.settings.get("where") == "async":
+        raise ValueError("it is not a result of `bagua-jax run` or `sweep`")
+    if others := sorted(done.run.identity.keys() - _COVERED):
+        cures = [f", and {_INSTEAD[x]}" for x in others if x in _INSTEAD]
+        raise ValueError(
+            f"the theory does not cover {' or '.join(others)}. Run it without "
+            f"{'them' if others[1:] else 'that field'}{''.join(cures)}"
+        )
+    if done.run.compute == "bfloat16":
+        raise ValueError("rounding to bfloat16 is not linear. Use compute: float32")
+    if done.run.algorithm._wait:
+        raise ValueError("the theory does not cover wait. Run it without that field")
+    name = done.run.algorithm.name
+    if name in _names.NOT_LINEAR and _by_name.is_built_in(name):
+        raise ValueError(_names.NOT_LINEAR[name].partition(";")[0])
+
+
+def _shared_prediction(
+    run: Run, task: Task, problem: LossProblem | None, times: list[int]
+) -> _Prediction:
+    """Predict once for all seeds, unless the data or a fixed draw depend on them."""
+
+    def key(identity: dict[str, Any]) -> str:
+        return json.dumps([identity, run._version, times], default=repr)
+
+    algorithm = run.identity["algorithm"] | {"seed": None}
+    of_all = key(run.identity | {"seed": None, "algorithm": algorithm})
+    of_seed = key(run.identity)
+    if found := _known.get(of_seed) or _known.get(of_all):
+        return found
+    found = _predict(run, task, problem, times)
+    # A user's function may draw with NumPy, which no program shows.
+    gets_seed = names.is_own(run.algorithm.name) and "seed" in run.algorithm.arguments
+    is_of_seed = problem is None or gets_seed or found.curve.has_fixed_draw
+    _known[of_seed if is_of_seed else of_all] = found
+    return found
+
+
+def _predict(
+    run: Run, task: Task, problem: LossProblem | None, times: list[int]
+) -> _Prediction:
+    batches = feed.feed(run, inputs.data_of(run))
+    make = _maker(run, task, int(batches.sizes[0]))
+    is_single = run.compute != "float64"
+    if problem is None:
+        quadratic = _quadratic_of(batches)
+        start = np.asarray(task.init(jax.random.key(run.seed)))
+        code = curves.CodeOfRun(make, quadratic, start, is_single=is_single)
+        least_loss = None
+    else:
+        problem = _with_batches_of(run, problem)
+        layout = problem._layout
+        start = layout.vectors(problem.params, (), "theory")
+        code = curves.CodeOfRun(
+            make, problem._rows, start, layout.on_vectors, is_single=is_single
+        )
+        least_loss = problem.least_loss
+    rate = _building.learning_rate(
+        run
+    )  # only the test of linearity uses it, as a scale
+    try:
+        curve = curves.curve(code, rate if isinstance(rate, float) else 1.0, times)
+    except NotLinearError as error:
+        raise ValueError(f"{error}. {_LINEAR}") from None
+    return _Prediction(curve, least_loss)
+
+
+def _with_batches_of(run: Run, problem: LossProblem) -> LossProblem:
+    if problem._expansion.miss:
+        raise ValueError(
+            "its loss is not quadratic, so its gradient is not linear. theory.predict "
+            "approximates the floor of a smooth loss"
+        )
+    if problem._has_foreign_gradient:
+        raise ValueError(FOREIGN_GRADIENT)
+    return problem._with_batch_size(
+        None if run.batch_size == "full" else run.batch_size
+    )
+
+
+def _quadratic_of(batches: feed.Feed) -> Quadratic:
+    """Return the workers' losses in the task ``quadratic``."""
+    used = np.sort(np.concatenate(batches.members))
+    has_all = np.array_equal(used, np.arange(len(batches.train["target"])))
+    if not (batches.is_equal and has_all) or batches.run.sharding == "balanced":
+        raise ValueError(
+            "the theory needs all samples in equal, fixed shards. Use sharding: label "
+            "or iid"
+        )
+    if batches.draw:
+        raise ValueError(
+            "its epochs reshuffle the samples, and the theory needs independent "
+            "batches. Use batch_size: full, or a problem of theory.from_loss"
+        )
+    rows = batches.whole()
+    h, b = (np.asarray(rows[name], float) for name in ("curvature", "target"))
+    return Quadratic(h.mean(1), (h * b).sum(1) / h.sum(1))
+
+
+def _maker(run: Run, task: Task, samples: int) -> Any:
+    """Return a ``make`` of the run's transform, with its step's keywords."""
+    asked = needs.needs_of(run, task)
+    layers = task.stacks()
+
+    def make(_: Any) -> optax.GradientTransformationExtraArgs:
+        with warnings.catch_warnings(action="ignore"):  # the run has shown them
+            tx = catalog.transform(run, AXIS, layers=layers)
+
+        def update(updates, state, params=None, **extra):
+            if any(map(_is_free, jax.tree.leaves(state, is_leaf=_is_free))):
+                raise ValueError(
+                    "a schedule-free optimizer evaluates another model than it trains. "
+                    "Use sgd"
+                )
+            if asked.reads or asked.records:
+                numbers: Any = dict.fromkeys(asked.records, np.nan)
+                facts = ClientFacts(
+                    replication.axis_index(AXIS), samples, None, numbers
+                )
+                extra["briefing"] = Briefing(
+                    facts=facts, population=run.workers, seed=run.seed
+                )
+            with warnings.catch_warnings(action="ignore"):
+                return tx.update(updates, state, params, **extra)
+
+        return optax.GradientTransformationExtraArgs(tx.init, update)
+
+    return make
+
+
+def _is_free(state: object) -> bool:
+    return isinstance(state, ScheduleFreeState)
+
+
+def _record(found: _Prediction, step: int, measured: dict[str, Any]) -> dict[str, Any]:
+    """Name a point's numbers as the run has recorded them."""
+
+    def named(numbers: np.ndarray, least_loss: float | None) -> dict[str, Any]:
+        _, consensus, gap, gradient = numbers
+        if least_loss is None:
+            return {"eval/excess_loss": gap, "consensus/distance_sq": consensus}
+        return {
+            "eval/gap": gap,
+            "eval/loss": gap + least_loss,
+            "eval/gradient_norm_sq": gradient,
+            "consensus/distance_sq": consensus,
+        }
+
+    values, errors = found.curve.points[step]
+    known = named(values, found.least_loss)
+    if not found.curve.is_random:  # otherwise E|x| is not the root of E|x|^2
+        known[_DISTANCE] = np.sqrt(values[0])
+    record = {key: known[key] for key in measured if key in known}
+    if errors is not None:
+        spread = named(errors, None if found.least_loss is None else 0.0)
+        record |= {key + ERROR: spread[key] for key in record}
+    return {"step": step} | record

@@ -1,5 +1,6 @@
 """Draw the figure that answers the question of ``compare``."""
 
+import dataclasses
 import functools
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -16,6 +17,7 @@ from bagua_jax.experiments._reports import (
     effect_figures,
     effects,
     figures,
+    theory_lines,
 )
 from bagua_jax.experiments._reports.facets import Facet, Facets
 from bagua_jax.experiments._reports.heat_maps import HeatMaps
@@ -68,6 +70,11 @@ class Figure:
             HeatMaps(effect, question.second) if effect and question.second else None
         )
         self._facets = self._split() if question.facet else None
+        if layout.theory and not question.has_curves:
+            raise ConfigError(
+                "--theory: is for learning curves. Choose a cost as the axis of the "
+                "panel, such as steps."
+            )
         if self._bars and (layout.ylim or layout.yscale != "auto"):
             raise ConfigError(
                 "--ylim and --yscale: bars are horizontal. Use --xlim or --xscale."
@@ -99,10 +106,27 @@ class Figure:
             console.print(
                 "Drawing the best settings (--every draws all) ...", style="dim"
             )
+        if self._layout.theory:
+            self._predict()
         self.drawn = self.draw(path)
         console.print(f"written: {path}", soft_wrap=True)
         if self._layout.ylim and not self._maps:
             self._warn_if_empty(*self._layout.ylim)
+
+    def _predict(self) -> None:
+        """Make the lines of theory; say why a curve has none, and how to read them."""
+        names = self._kept if self._facets else self.curves
+        found = {}
+        for name in names:
+            line = theory_lines.of(self._table.settings[name], self._question.curve)
+            if isinstance(line, str):
+                warn(line)
+            else:
+                found[self._layout.renamed(name)] = line
+        for note in theory_lines.notes(found, self._layout):
+            base.console().print(note, soft_wrap=True)
+        if not found:  # nothing needs pale curves
+            self._layout = dataclasses.replace(self._layout, theory=False)
 
     def _warn_if_empty(self, low: float, high: float) -> None:
         panels = [x for x in self.drawn.axes if x.get_ylim() == (low, high)]

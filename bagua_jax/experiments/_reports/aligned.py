@@ -17,6 +17,7 @@ from bagua_jax.experiments._reports import (
     result_tables,
     rounds,
     simulated,
+    theory_lines,
     traffic,
 )
 from bagua_jax.experiments._reports.costs import Aligned, known_axes
@@ -195,6 +196,7 @@ def _plot(
     color = style.colors or colors.of_settings({x.name: x.runs for x in aligned})
     labels = [setting.runs[0].label for setting in aligned]
     is_logarithmic = _is_logarithmic(axis, layout, aligned)
+    predicted = []
     for setting, label in zip(aligned, labels, strict=True):
         if (curve := by_seed(setting, key, axis, layout)) is None:
             continue
@@ -205,6 +207,12 @@ def _plot(
         if not recorded.any():  # a logarithmic axis hides it
             name += " (0 in all records)"
         look = style.look([*color].index(setting.name), color[setting.name])
+        if layout.theory:  # only its lines are dashed
+            look |= theory_lines.MEASURED
+            line = key != _LOSS and theory_lines.of(setting, key)
+            if isinstance(line, theory_lines.Line):
+                theory_lines.draw(panel, line, setting, axis, look, is_logarithmic)
+                predicted.append(line)
         band(
             panel,
             at[kept],
@@ -217,6 +225,8 @@ def _plot(
             faint = {"color": color[setting.name], "alpha": 0.3, "linewidth": 0.5}
             mean = recorded.mean(0)
             panel.plot(at[kept], mean[kept], "-", zorder=1, gid=_RECORDED, **faint)
+    if predicted:
+        theory_lines.explain(panel, predicted, layout)
 
 
 def by_seed(

@@ -14,6 +14,7 @@ import numpy as np
 
 from bagua_jax.experiments._reports import direction, seeds
 from bagua_jax.experiments._reports.layout import formula_error
+from bagua_jax.experiments._reports.object_names import spoken
 
 STYLE = str(Path(str(resources.files("bagua_jax.experiments"))) / "bagua.mplstyle")
 """Path of the style sheet of all figures, for ``matplotlib.pyplot.style.use``."""
@@ -152,8 +153,8 @@ def _add_legend(figure: Any, width: float) -> int:
 
 
 def plain_text(text: str) -> str:
-    """Keep matplotlib from reading ``$...$`` as a formula."""
-    return text.replace("$", r"\$")
+    """Keep matplotlib from reading ``$...$`` as a formula; hide modules' names."""
+    return spoken(text).replace("$", r"\$")
 
 
 def legend_text(name: str) -> str:
@@ -175,6 +176,7 @@ def _color(index: int) -> str | tuple[float, float, float]:
 
 def drawable(title: str) -> str:
     """Return a title in which dollar signs are text, unless they enclose a formula."""
+    title = spoken(title)
     return title.replace("$", r"\$") if formula_error(title) else title
 
 

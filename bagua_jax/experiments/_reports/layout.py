@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from bagua_jax.experiments._reports.object_names import spoken
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 
 _Scale = Literal["auto", "linear", "log"]
@@ -23,8 +24,10 @@ class Layout:
         ylim: Lower and upper end of the metric's axis, such as 1e-10 1.
         xlabel: Label of the horizontal axis. Text between two $ is a formula.
         ylabel: Label of the metric's axis.
-        legend: New names for algorithms, lines, or their parts between commas, such as
-            gradient_allreduce=GD "local steps 4=H=4".
+        legend: New names for algorithms, panels, lines, or their parts between commas,
+            such as gradient_allreduce=GD "local steps 4=H=4".
+        theory: Draw each curve's predicted mean as a dashed line. This needs a linear
+            method on a quadratic loss; a warning says why a curve has none.
     """
 
     xscale: _Scale = "auto"
@@ -34,6 +37,7 @@ class Layout:
     xlabel: str = ""
     ylabel: str = ""
     legend: tuple[str, ...] = ()
+    theory: bool = False
 
     def __post_init__(self):
         for flag, ends in (("--xlim", self.xlim), ("--ylim", self.ylim)):
@@ -57,13 +61,16 @@ class Layout:
 
     def renamed(self, name: str, escape: Callable[[str], str] = str) -> str:
         """Rename a line or its parts; ``escape`` treats the parts that stay."""
-        parts = [name] if name in self.names else parts_of(name)
-        return ", ".join(filter(None, (self.names.get(x, escape(x)) for x in parts)))
+        names = {spoken(old): new for old, new in self.names.items()}
+        name = spoken(name)
+        parts = [name] if name in names else parts_of(name)
+        return ", ".join(filter(None, (names.get(x, escape(x)) for x in parts)))
 
     def require_names(self, names: Iterable[str]) -> None:
         """Raise a ConfigError if ``legend`` has other names than these and parts."""
+        names = map(spoken, names)
         known = dict.fromkeys(x for name in names for x in (*parts_of(name), name))
-        for name in self.names.keys() - known.keys():
+        for name in {*map(spoken, self.names)} - known.keys():
             raise unknown("--legend", name, known, "label")
 
     def apply(self, panel: Any, axis: Literal["x", "y"]) -> None:

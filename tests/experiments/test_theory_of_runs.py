@@ -48,6 +48,8 @@ def train(tmp_path):
             "optimizer": {"learning_rate": 0.1},
             "algorithms": [*algorithms] or ["gradient_allreduce"],
         }
+        if own := fields.pop("own", None):  # a fixture takes it out of the registry
+            defaults["algorithms"] = [algorithm(own[0])(own[1])]
         for swept in fields.get("sweep", ()):
             defaults.pop(swept.partition(".")[0], None)
         return experiments.run({"output": tmp_path}, figures=False, **defaults | fields)
@@ -186,7 +188,6 @@ def test_minibatch_sgd_follows_the_moments_of_numpy(train):
 # --- settings and methods of one's own ---
 
 
-@algorithm("weight")
 def by_client(*, axis_name):
     def step(x, state, plan, client):
         share = jnp.asarray(client.id + client.population, float) / client.size / 4
@@ -196,7 +197,6 @@ def by_client(*, axis_name):
     return weights.transform("by_client", lambda x: (), step, axis_name, local_steps=1)
 
 
-@algorithm("gradient")
 def with_fixed_mask(*, axis_name, seed=0):
     def init(params):
         return jax.random.uniform(jax.random.key(seed), (4,))
@@ -213,8 +213,8 @@ SETTINGS = {
     "formula": {"optimizer": NESTEROV | {"weight_decay": 0.1}},
     "schedule": {"optimizer": {"learning_rate": "cosine(peak=0.3, warmup_steps=3)"}},
     "devices": {"where": "devices", "algorithms": ["decentralized"], "eval_every": 5},
-    "client": {"algorithms": [by_client]},
-    "fixed draw": {"algorithms": [with_fixed_mask], "sweep": {"seed": [0, 1]}},
+    "client": {"own": ("weight", by_client)},
+    "fixed draw": {"own": ("gradient", with_fixed_mask), "sweep": {"seed": [0, 1]}},
     "graph": {"algorithms": [{"name": "decentralized", "topology": "random_matching"}]},
     "divergence": {"optimizer": {"learning_rate": 100.0}},
 }
@@ -250,7 +250,7 @@ REFUSED = {
     "schedule-free": {
         "optimizer": {"name": optax.contrib.schedule_free_sgd, "learning_rate": 0.1}
     },
-    "only once.*float64": {"algorithms": [with_fixed_mask], "compute": "float32"},
+    "only once.*float64": {"own": ("gradient", with_fixed_mask), "compute": "float32"},
     "not quadratic": {"task": problem_of(loss=lambda x, b: jnp.exp(loss(x, b) / 9))},
     "stop_gradient": {"task": problem_of(loss=with_stopped_gradient)},
     "multiple of the round": {

@@ -9,7 +9,7 @@ import glob
 import warnings
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.numpy_constants import enable_x64
@@ -18,13 +18,23 @@ from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._files import folders, integrity, origin
 from bagua_jax.experiments.runs._training import verdicts
 
-if TYPE_CHECKING:
-    from bagua_jax.experiments.runs.finished import Finished
-
 _CURE = (
     "Restore the original, or run it again. To keep several problems, pass them in one "
     "call, as sweep={'task': problems}"
 )
+
+
+class Result(Protocol):
+    """The parts of a ``Finished``, whose module imports this one."""
+
+    @property
+    def folder(self) -> Path: ...
+    @property
+    def summary(self) -> dict[str, Any]: ...
+    @property
+    def metrics(self) -> list[dict[str, Any]]: ...
+    @property
+    def run(self) -> Run: ...
 
 
 def folder_of(folder: Path, summary: Mapping[str, Any]) -> Path | None:
@@ -50,7 +60,7 @@ def command() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def unchanged(done: "Finished") -> Iterator[Run]:
+def unchanged(done: Result) -> Iterator[Run]:
     """Yield a run whose config still gives its program and data, in its precision.
 
     Raises:
@@ -72,7 +82,7 @@ def unchanged(done: "Finished") -> Iterator[Run]:
         yield run
 
 
-def require_own_data(done: "Finished", caller: str) -> None:
+def require_own_data(done: Result, caller: str) -> None:
     """Raise a ``ConfigError`` if a run's config now gives its workers other data."""
     place = folder_of(done.folder, done.summary)
     if place is None:
@@ -90,7 +100,7 @@ def require_own_data(done: "Finished", caller: str) -> None:
             is_same = "data" not in verdicts.of_inputs(run, now).parts
     if not is_same:
         raise ConfigError(
-            f"{caller}: the data of {done.label} have changed since it was trained. "
+            f"{caller}: the data of {run.label} have changed since it was trained. "
             f"{_CURE}."
         )
 

@@ -4,7 +4,7 @@ import dataclasses
 import json
 import warnings
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import jax
 import numpy as np
@@ -18,6 +18,7 @@ from bagua_jax.experiments._data import feed, inputs
 from bagua_jax.experiments.config import Run, _building, _caches, catalog, names
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs import _as_trained
+from bagua_jax.experiments.runs._as_trained import Result
 from bagua_jax.experiments.runs._training import needs
 from bagua_jax.experiments.tasks import Task, _from_loss
 from bagua_jax.theory import _by_name, _names
@@ -26,9 +27,6 @@ from bagua_jax.theory._derived import curves
 from bagua_jax.theory._derived.step import NotLinearError
 from bagua_jax.theory._losses.problem import FOREIGN_GRADIENT, LossProblem
 from bagua_jax.theory.problems import Quadratic
-
-if TYPE_CHECKING:
-    from bagua_jax.experiments.runs.finished import Finished
 
 Records = list[dict[str, Any]]
 
@@ -58,7 +56,7 @@ class _Prediction:
 _known: dict[str, _Prediction] = _caches.new()  # for further seeds and panels
 
 
-def of(runs: Sequence["Finished"]) -> Records:
+def of(runs: Sequence[Result]) -> Records:
     """Return the mean prediction of runs that differ in their seed, within a command.
 
     Raises:
@@ -71,7 +69,7 @@ def of(runs: Sequence["Finished"]) -> Records:
         except (ValueError, RunError) as error:
             why = str(error).removesuffix(".")
             raise ConfigError(
-                f"{done.label} has no theory: {why}."
+                f"{done.summary['label']} has no theory: {why}."
             ) from error.__cause__
     # All estimates use the same samples, so their errors do not average out.
     return [
@@ -82,7 +80,7 @@ def of(runs: Sequence["Finished"]) -> Records:
     ]
 
 
-def _of_run(done: "Finished") -> Records:
+def _of_run(done: Result) -> Records:
     _require_covered(done)
     with _as_trained.unchanged(done) as run:
         task = inputs.task_of(run)
@@ -104,8 +102,8 @@ def _of_run(done: "Finished") -> Records:
     return [_record(found, step, measured[step]) for step in found.curve.points]
 
 
-def _require_covered(done: "Finished") -> None:
-    if done.run is None or done.settings.get("where") == "async":
+def _require_covered(done: Result) -> None:
+    if done.run is None or done.summary.get("async"):
         raise ValueError("it is not a result of `bagua-jax run` or `sweep`")
     if others := sorted(done.run.identity.keys() - _COVERED):
         cures = [f", and {_INSTEAD[x]}" for x in others if x in _INSTEAD]

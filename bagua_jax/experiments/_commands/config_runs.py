@@ -82,7 +82,7 @@ def _of_config(
     missing = [names[run.folder] for run in wanted if run.folder not in found]
     if len(missing) > _MOST_NAMED + 1:
         count = len(missing) - _MOST_NAMED
-        missing[_MOST_NAMED:] = [f"and {count} more, which --check lists"]
+        missing[_MOST_NAMED:] = [f"and {count} more"]
     if not found:
         raise RunError(
             f"{source}: none of its runs has finished in {wanted[0].folder.parent}. "

@@ -3,12 +3,13 @@
 If the extra ``experiments`` is not installed, the command says how to install it.
 """
 
+import atexit
 import gc
 import sys
 
 import bagua_jax
 from bagua_jax._internal.system import extras
-from bagua_jax.experiments._commands import terminal
+from bagua_jax.experiments._commands import ending, terminal
 
 __all__ = ["main"]
 
@@ -25,6 +26,7 @@ def main() -> int:
     # Run the garbage collector less often, because imports and tracing create many
     # long-lived objects.
     gc.set_threshold(50_000)
+    atexit.register(ending.skip_collection)  # it runs after all that are added later
     terminal.stop_at_once()
     terminal.degrade(sys.stdout, sys.stderr)
     try:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")  # hide a log line per connection
 from jaxlib import _jax  # pyright: ignore[reportAttributeAccessIssue]
 
-from bagua_jax._internal.system import stopping
+from bagua_jax._internal.system import local_folders, stopping
 from bagua_jax._internal.system.children import (
     CRASHED,
     clock,
@@ -433,10 +433,11 @@ def _let_save(host: Host, link: "Link", number: int, limits: Limits) -> None:
 
 
 def _worker_environment(logs: Path, env: Mapping[str, str] | None) -> dict[str, str]:
+    compiled = logs.absolute() / "compiled" / local_folders.PYTHON
     return {
         "OMP_NUM_THREADS": "1",
         "PYTHONUNBUFFERED": "1",
-        "JAX_COMPILATION_CACHE_DIR": str((logs / "compiled").absolute()),  # for GPUs
+        "JAX_COMPILATION_CACHE_DIR": str(compiled),  # for GPUs
         **(env or {}),
         **os.environ,
     }

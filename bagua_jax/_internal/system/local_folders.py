@@ -1,7 +1,9 @@
 """Tell a folder from a bucket's address, and find the folder of the caches."""
 
+import contextlib
 import os
 import re
+import sys
 from pathlib import Path
 
 from bagua_jax._internal.system import redaction
@@ -9,6 +11,8 @@ from bagua_jax._internal.warning import warn
 
 # ``Path`` turns two slashes into one. A single letter is a drive of Windows.
 _ADDRESS = re.compile(r"([A-Za-z][A-Za-z0-9+]+:)[/\\]+(.*)")
+PYTHON = "python{}.{}".format(*sys.version_info)
+"""Names a folder of JAX's cache: Pythons compress differently, under the same keys."""
 
 
 def require_local(
@@ -52,6 +56,25 @@ def cache() -> Path | None:
         )
         return None
     return folder
+
+
+def programs() -> Path | None:
+    """Return this Python's folder for JAX's compilation cache; warn if there is none.
+
+    Jobs may copy the folder ``programs`` of a ``BAGUA_JAX_CACHE``, so the Python that
+    creates this folder uses it directly.
+    """
+    if not (home := cache()):
+        return None
+    folder = home / "programs"
+    if os.environ.get("BAGUA_JAX_CACHE"):
+        owner = folder / f"of_{PYTHON}"
+        with contextlib.suppress(OSError):  # it exists, or cannot be written
+            folder.mkdir(parents=True)
+            owner.touch()
+        if os.path.exists(owner):
+            return folder
+    return folder / PYTHON
 
 
 def _usual_cache() -> Path:

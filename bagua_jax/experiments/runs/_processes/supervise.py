@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bagua_jax._internal.renamed import takes_old_names
-from bagua_jax._internal.system import stopping
+from bagua_jax._internal.system import local_folders, stopping
 from bagua_jax._internal.system.children import (
     CRASHED,
     backoff_s,
@@ -371,8 +371,9 @@ def exit_on_sigterm() -> Iterator[None]:
 def _start_team(team: _Team, count: int, folder: Path, log: str, shown: bool) -> None:
     """Start the processes of a team."""
     # The compilation cache lets other and restarted processes reuse compiled programs.
+    compiled = folder.absolute() / "compiled" / local_folders.PYTHON
     shared = {
-        "JAX_COMPILATION_CACHE_DIR": str((folder / "compiled").absolute()),
+        "JAX_COMPILATION_CACHE_DIR": str(compiled),
         "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
         "JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES": "-1",
         "OMP_NUM_THREADS": "1",

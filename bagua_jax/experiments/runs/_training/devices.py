@@ -316,8 +316,8 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
     elif is_few:
         _set_host_devices(config.taking)
     has_folder = jax.config.values["jax_compilation_cache_dir"] is not None
-    if not has_folder and (home := local_folders.cache()):
-        jax.config.update("jax_compilation_cache_dir", str(home / "programs"))
+    if not has_folder and (folder := local_folders.programs()):
+        jax.config.update("jax_compilation_cache_dir", str(folder))
         jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.01)
         # In a full home, JAX's cache warns, but XLA's fails a compilation for GPUs.
         if "JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES" not in os.environ:

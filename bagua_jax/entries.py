@@ -121,6 +121,7 @@ class _Declared:
     overlaps: bool = False
     wait: Mapping[str, int] | None = None
     _corrects: Callable[..., optax.Updates] | None = None
+    _rate_is_last: bool = False
     _replaces: Mapping[str, tuple[str, ...]] | None = None
 
 
@@ -255,6 +256,7 @@ def algorithm(
     wait: Mapping[str, int] | None = None,
     _corrects: Callable[..., optax.Updates] | None = None,
     _needs_every_state: bool = False,
+    _rate_is_last: bool = False,
     _replaces: Mapping[str, tuple[str, ...]] | None = None,
 ) -> Callable[[Factory], Factory]:
     """Add the decorated function to :data:`REGISTRY`.
@@ -291,6 +293,8 @@ def algorithm(
             state and the parameters, and returns the gradient for the optimizer.
         _needs_every_state: private. Whether a restart from one worker's state harms
             the algorithm, which then warns under ``jax.pmap``.
+        _rate_is_last: private. Whether its ``learning_rate`` only multiplies a computed
+            direction, and so gives the same bits as an input of the program.
         _replaces: private. For an argument, the others that have no effect if it is
             set. Tables of results leave their values out.
 
@@ -337,6 +341,7 @@ def algorithm(
             overlaps=overlaps,
             wait=wait,
             _corrects=_corrects,
+            _rate_is_last=_rate_is_last,
             _replaces=_replaces,
         )
         vars(factory)["_entry"] = entry  # a later function may take its name

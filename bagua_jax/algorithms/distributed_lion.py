@@ -26,7 +26,7 @@ class DistributedLionState(NamedTuple):
     momentum: optax.Updates  # like params, float32; worker-local
 
 
-@algorithm("optimizer")
+@algorithm("optimizer", _rate_is_last=True)
 def distributed_lion(
     learning_rate: optax.ScalarOrSchedule,
     *,

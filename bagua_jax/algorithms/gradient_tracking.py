@@ -34,7 +34,7 @@ class GradientTrackingState(NamedTuple):
         return self._make((count, zeros))
 
 
-@algorithm("local optimizer", "gossip", _needs_every_state=True)
+@algorithm("local optimizer", "gossip", _needs_every_state=True, _rate_is_last=True)
 def gradient_tracking(
     learning_rate: optax.ScalarOrSchedule,
     *,

@@ -31,7 +31,7 @@ class SignumState(NamedTuple):
     momentum: optax.Updates  # like params, float32; worker-local
 
 
-@algorithm("optimizer", sampling=Sampling())
+@algorithm("optimizer", sampling=Sampling(), _rate_is_last=True)
 def signum(
     learning_rate: optax.ScalarOrSchedule,
     *,

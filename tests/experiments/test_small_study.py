@@ -73,13 +73,13 @@ def test_damage_within_a_command_is_noticed(tmp_path):
         assert "line 4, was altered" in integrity.read(path, "run").fault
 
 
-def test_a_longer_run_compiles_nothing_and_another_rate_only_its_step(tmp_path):
+def test_a_longer_run_and_another_rate_compile_nothing(tmp_path):
     compiling.forget_compiled()
     counts = []
     for fields in {}, {"steps": 9}, {"optimizer": {"learning_rate": 0.25}}:
         (run,) = train(tmp_path, figures=False, **fields)
         counts.append(len(compiling._programs))
-    assert np.diff(counts).tolist() == [0, 1]
+    assert np.diff(counts).tolist() == [0, 0]
     assert run.model() == 0.5 + 0.5**7
 
 

@@ -83,6 +83,15 @@ def _sgd(
 OPTIMIZERS = _find_optax_optimizers() | {"sgd": _sgd}
 """All optimizers of optax and optax.contrib that a config can name."""
 
+RATE_IS_LAST = frozenset(
+    "adabelief adadelta adagrad adam adamax adamaxw adamw adan ademamix amsgrad "
+    "lamb lion muon radam rmsprop sgd sign_sgd signum yogi".split()
+)
+"""Optimizers whose rate only multiplies a direction that they have computed.
+
+They give the same bits if the rate is an input of the program. Without momentum, that
+of ``sgd`` depends on the gradient."""
+
 
 # --- learning rates ---
 

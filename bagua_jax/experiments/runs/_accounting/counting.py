@@ -87,11 +87,12 @@ def _at_any_rate(run: Run) -> Run:
     """Fix a constant learning rate, so that the next one needs no new compilation.
 
     It does not change the messages of the library's algorithms and optimizers. Several
-    rates stay, because an algorithm may compare them.
+    rates stay, because an algorithm may compare them; but not with its outer rate.
     """
     if sources.has_own_code(run.identity | {"task": ""}):
         return run
     rates = {k: x for k, x in scalars.of(run).items() if "learning_rate" in k}
+    rates = {place: x for place, x in rates.items() if "outer_optimizer" not in place}
     if not catalog.uses_optimizer(run.algorithm):
         rates = {place: x for place, x in rates.items() if place[0] != "optimizer"}
     if len({*rates.values()}) != 1 or any(k[-1] != "learning_rate" for k in rates):

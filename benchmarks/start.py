@@ -1,21 +1,31 @@
-"""Time ``bagua-jax run digits`` until its first step has ended.
+"""Time ``bagua-jax run`` until its first step has ended, and on a second try.
 
-``python -m benchmarks.start`` compares that time with two costs that every JAX program
-has: ``import jax`` in a new process, and compiling (tracing, lowering, and running XLA
-or reading its cache). With a warm cache the goal is at most 1.3 times their sum.
+``python -m benchmarks.start`` compares the first step of ``digits`` with two costs that
+every JAX program has: ``import jax`` in a new process, and compiling (tracing,
+lowering, and running XLA or reading its cache). With a warm cache the goal is at most
+1.3 times their sum.
+
+With ``--second-try`` it prints the CPU time of whole commands: with an empty cache, and
+then with another learning rate. A script in plain JAX is the floor for ``digits``.
 """
 
+import argparse
 import json
 import math
 import os
+import resource
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from pathlib import Path
 
 REPEATS = 9
 IMPORT = "import jax, time; print(time.time())"
+HERE = Path(__file__).resolve().parent
+CONFIGS = "digits", "stragglers", "federated"
+RATES = "0.05", "0.03"
 
 
 def covered(spans: list[tuple[float, float]]) -> float:
@@ -74,7 +84,41 @@ def measure(cache: str) -> tuple[float, float, float]:
     return importing, compiling, stepped - started
 
 
-def main() -> None:
+def cpu_seconds(words: list[str], folder: Path, checkout: Path) -> float:
+    """Run Python with a checkout's package, and with a folder as its cache."""
+    folder.mkdir(exist_ok=True)
+    variables = {k: x for k, x in os.environ.items() if "COMPILATION_CACHE" not in k}
+    variables |= {"BAGUA_JAX_CACHE": str(folder), "PYTHONPATH": str(checkout)}
+    before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+    subprocess.check_output([sys.executable, *words], cwd=folder, env=variables)
+    return sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before
+
+
+def second_try(configs: list[str], against: Path | None, top: Path) -> None:
+    """Print two rows for each config; the versions take turns."""
+    checkouts = {"this": HERE.parent} | (
+        {"other": against.resolve()} if against else {}
+    )
+    print("config      try    plain JAX, s  this version, s  other version, s  ratio")
+    for number, config in enumerate(configs):
+        for name, rate in zip(("first", "second"), RATES, strict=True):
+            by_hand = ""
+            if config == "digits":
+                words = [str(HERE / "_digits_by_hand.py"), rate]
+                by_hand = f"{cpu_seconds(words, top / 'by_hand', HERE.parent):.1f}"
+            words = ["-m", "bagua_jax.experiments", "run", config]
+            words += ["--optimizer.learning-rate", rate]
+            this, *other = (
+                cpu_seconds(words, top / f"{number}-{version}", checkout)
+                for version, checkout in checkouts.items()
+            )
+            compared = "".join(f" {x:17.1f} {this / x:6.2f}" for x in other)
+            print(
+                f"{config:11} {name:6} {by_hand:>12} {this:16.1f}{compared}", flush=True
+            )
+
+
+def first_step() -> None:
     """Print a row for an empty cache, and the medians of runs with a warm one."""
     with tempfile.TemporaryDirectory() as cache:
         cold, *warm = (measure(cache) for _ in range(1 + REPEATS))
@@ -85,6 +129,23 @@ def main() -> None:
         print(
             f"{name:5} {importing:14.2f} {compiling:13.2f} {first:14.2f} {ratio:6.2f}"
         )
+
+
+def main() -> None:
+    """Print the table that the flags ask for."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "--second-try",
+        nargs="*",
+        metavar="CONFIG",
+        help=f"names or absolute paths; by default {', '.join(CONFIGS)}",
+    )
+    parser.add_argument("--against", type=Path, help="a checkout of another version")
+    given = parser.parse_args()
+    if given.second_try is None and given.against is None:
+        return first_step()
+    with tempfile.TemporaryDirectory() as top:
+        second_try(given.second_try or [*CONFIGS], given.against, Path(top))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 # Each command installs what it needs on its first run.
 #
 #   Every day:
-#     make demo          train with BAGUA's algorithms on small data, and compare them
+#     make demo          train with BAGUA's algorithms, and predict the winner on three networks
 #     make test          run the quick tests of every part, in ten minutes
 #     make check         lint, and run the fast tests at the same time
 #     make format        format the code, and fix what ruff can fix
@@ -79,6 +79,9 @@ help:
 
 demo: $(EXPERIMENTS)
 	$(BIN)/bagua-jax run demo
+	@echo; echo 'A prediction for three networks, if a step computes for 2 ms:'
+	$(BIN)/bagua-jax compare runs/demo --until end --network ib100,100mbit,10gbit@5ms \
+	    --compute 2ms --against predicted --panel network
 
 published: $(EXPERIMENTS)
 	@set -e; for config in bagua_jax/experiments/configs/published/*.yaml; do \

@@ -325,7 +325,7 @@ def test_a_real_sweep_shows_its_field_and_the_bandwidth(lab, figures, compare):
     assert seen.lines["ideal"][0] == [4, 4 * run.run.batch_size / 0.5]
     options = {"compute": 0.5, "until": "step", "network": ["1gbit", "5mbit@2ms"]}
     seen = compare([run], panel="network", **options)
-    ((slow, fast),) = ([y for _, y in line] for line in seen.lines.values())
+    ((fast, slow),) = ([y for _, y in line] for line in seen.lines.values())
     assert [slow, fast] == pytest.approx([0.5 + step, 0.5], abs=1e-3)
     assert seen.kept == [run]
     seen = compare([run], panel="algorithm", by="network=1gbit", **options)

@@ -255,7 +255,9 @@ def of_field(table: Standings, field: str, cost: str = "") -> Effect:
         if field in TRAFFIC:
             text = with_prefix(float(x), TRAFFIC[field])
         ticks[x] = table.grid.formula(str(name), field) or text
-    ticks = {x: ticks[x] for x in sorted(ticks, key=seeds.natural_order)}
+    given = table.question.machine.networks if field == "network" else ()
+    order = dict.fromkeys([*given, *sorted(ticks, key=seeds.natural_order)])
+    ticks = {x: ticks[x] for x in order if x in ticks}
     title = rounds.worded(table.grid.title(field), table.runs)
     return Effect(table, points, title, ticks, cost, field, TRAFFIC.get(field, ""))
 

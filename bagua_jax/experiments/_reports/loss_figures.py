@@ -21,7 +21,7 @@ _LINE_INCHES = 0.17  # a further line of that label
 _TICKS_INCHES = 0.29
 _LABEL_INCHES = 0.14
 _LEFT_INCHES = 0.05
-_RIGHT_INCHES = 0.25  # half the label of a last tick
+_RIGHT_INCHES = 0.35  # half the label of a last tick, such as "100 MB"
 
 
 class Curve(NamedTuple):

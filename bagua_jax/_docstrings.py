@@ -14,7 +14,9 @@ _PLACEMENTS = {
     "gradient and returns an update that is equal on all workers (invariant).",
     "weight": "weight side, last in the chain. It receives the optimizer's updates u_i "
     "with ``params``, and returns the updates that lead to this worker's new model "
-    "(varying). The optimizer's own state stays on its worker.",
+    "(varying). The optimizer's own state stays on its worker. Adam and Lion thus "
+    "normalize each worker's noisier gradient, and move the model up to sqrt(n) times "
+    "more slowly than after an all-reduce: tune their learning rate again.",
     "optimizer": "optimizer, alone. It receives this worker's own gradient and returns "
     "a finished update that is equal on all workers (invariant).",
     "local optimizer": "local optimizer, alone. It receives this worker's own gradient "

@@ -48,7 +48,9 @@ def des_loc(
 
     g_i is the gradient of worker i, x_i is its model, and m_i and v_i are its moments
     (a hat marks bias correction). After this update, x is averaged over the workers
-    every K_x steps, m every K_u and v every K_v.
+    every K_x steps, m every K_u and v every K_v. Each worker's Adam normalizes a
+    noisier gradient, so the model moves up to sqrt(n) times more slowly than with Adam
+    after an all-reduce: tune the learning rate again.
 
     Args:
         local_steps: K_x, at least 1; static.

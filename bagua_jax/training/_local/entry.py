@@ -34,6 +34,9 @@ def local_training(
     Masks, statistics, clipping and the optimizer are therefore local to a worker. **A
     batch size that is built into the step must be the per-worker batch size.**
 
+    Adam and Lion normalize each worker's noisier gradient, and so move the model up to
+    sqrt(n) times more slowly than in the plain step. Tune their learning rate again.
+
     Args:
         train_step: ``(state, *inputs)``, jitted or not. The part of its result
             that is like the state is the new state. A step that takes the state as

@@ -54,8 +54,9 @@ mathjax_path = "mathjax.js"
 SIDEBAR = {
     "Start": "install tutorials/first_transform tutorials/first_comparison "
     "tutorials/notebook tutorials/first_study tutorials/paper",
-    "Train": "choose per_worker adopt local_training fine_tuning checkpoints trainers "
-    "own_task runs sweeps gossip federated errors own_algorithm theory",
+    "Train": "your_script choose per_worker adopt local_training fine_tuning "
+    "checkpoints trainers own_task runs sweeps gossip federated errors "
+    "own_algorithm theory",
     "Scale": "processes slurm cloud elastic asynchrony islands stores activations "
     "overlap wire planning networks gpu_traffic",
     "Reference": "algorithms compressors configs commands api glossary",

@@ -3,8 +3,7 @@
 - ``python`` blocks run separately, in a fresh process and an empty folder, with
   warnings as errors, on a machine that seems to have a GPU. They must print the
   ``text`` block that follows them, if there is one.
-- The first ``diff`` block is applied to a plain step, and must save bytes. The others
-  are applied to whole loops in ``test_readme_diffs.py``.
+- The ``diff`` block is applied to a plain step, and must save bytes.
 - ``bash`` and ``console`` blocks run line by line, in the order of the README, in one
   folder, with this environment's commands first on the path. Lines that set up a
   checkout (git, pip, make, ...) are not run but checked otherwise: see ``CHECKED``.

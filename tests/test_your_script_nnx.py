@@ -1,4 +1,4 @@
-"""Apply the README's three ways in, as printed, to loops on JAX's default mesh."""
+"""Apply edits of docs/your_script.md to loops of JAX and NNX on the default mesh."""
 
 import functools
 import importlib.metadata
@@ -8,13 +8,14 @@ import numpy as np
 import optax
 import pytest
 from packaging.version import Version
-from test_readme import of, patched
+from test_readme import patched
+from test_your_script import EDITS
 
 import bagua_jax
 
 nnx = pytest.importorskip("flax.nnx")
 FLAX = Version(importlib.metadata.version("flax"))
-CHAIN, EXCHANGE, LOCAL = (block.text for block in of("diff")[1:])
+CHAIN, EXCHANGE, LOCAL = EDITS["own state"], EDITS["codec"], EDITS["local steps"]
 STEPS = 120  # four rounds, after which an outer momentum has overshot the variances
 
 PLAIN = """
@@ -109,6 +110,8 @@ def train(model: str, loop: str) -> tuple[float, float]:
             # Two steps in flight can deadlock (jax 0.10).
             jax.block_until_ready(names.get("loss"))
 
+    names["workers"] = bagua_jax.Workers.on(mesh, "data")
+    names["algorithm"] = bagua_jax.algorithms.diloco(axis_name="data", local_steps=30)
     names |= {"tx": tx, "mesh": mesh, "batches": batches()}
     with jax.set_mesh(mesh), jax.numpy_rank_promotion("allow"):
         exec(model + LOSS + (in_nnx(loop) if model is NNX else loop), names)
@@ -122,7 +125,7 @@ def train(model: str, loop: str) -> tuple[float, float]:
     return sent, np.mean(logits.argmax(1) == np.asarray(y).argmax(1))
 
 
-@pytest.mark.release_except("chain-plain", "exchange-plain", "local-nnx")
+@pytest.mark.release_except("exchange-plain", "local-nnx")
 @pytest.mark.parametrize("model", [PLAIN, NNX], ids=["plain", "nnx"])
 @pytest.mark.parametrize(
     ("loop", "diff", "share"),

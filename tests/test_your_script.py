@@ -1,0 +1,213 @@
+"""Apply the edits of docs/your_script.md, as printed, for every cell of its table."""
+
+import functools
+import re
+import warnings
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+import optax
+import pytest
+from test_readme import ROOT, fenced_blocks, patched
+
+import bagua_jax
+from bagua_jax import algorithms, compressors, saving
+
+PAGE = (ROOT / "docs/your_script.md").read_text("utf-8")
+SECTIONS = {
+    "#" + text.partition("\n")[0].lower().replace(" ", "-"): text
+    for text in PAGE.split("\n### ")[1:]
+}
+EDITS = {
+    name: fenced_blocks(SECTIONS[anchor])[0].text
+    for name, anchor in re.findall(r"^\[(.+)\]: (#.+)", PAGE, re.M)
+}
+COUNT = fenced_blocks(PAGE)[-1].text
+LOOPS = "pmap", "shard_map", "jit"
+ROWS = re.findall(r"^\| [^|]+ \| `(.+?)` \| (.+) \| (.+) \| (.+) \|$", PAGE, re.M)
+CELLS = {
+    f"{row[0].partition('(')[0]}-{loop}": (loop, cell, row[0])
+    for row in ROWS
+    for loop, cell in zip(LOOPS, row[1:], strict=True)
+}
+STEPS, RESTART = 120, 104  # both follow the warm-ups of the table
+
+SETUP = """
+tx = optax.adam(1e-3)
+feedback = ()
+opt_state = tx.init(params)
+first = params, opt_state, feedback
+"""
+WORKER_STEP = """
+def worker_step(state, batch):
+    params, opt_state, feedback = state
+    grads = jax.grad(loss_fn)(params, batch)
+    grads = jax.lax.pmean(grads, "data")
+    updates, opt_state = tx.update(grads, opt_state, params)
+    loss = jax.lax.pmean(loss_fn(params, batch), "data")
+    return (optax.apply_updates(params, updates), opt_state, feedback), loss
+"""
+GLOBAL_STEP = """
+grad_fn = jax.value_and_grad(loss_fn)
+@jax.jit
+def step(state, batch):
+    params, opt_state, feedback = state
+    loss, grads = grad_fn(params, batch)
+    updates, opt_state = tx.update(grads, opt_state, params)
+    return (optax.apply_updates(params, updates), opt_state, feedback), loss
+train_step = step
+"""
+SCRIPTS = {
+    "pmap": SETUP + WORKER_STEP + 'step = jax.pmap(worker_step, "data")\n',
+    "shard_map": SETUP
+    + WORKER_STEP
+    + "step = jax.jit(jax.shard_map(worker_step, mesh=mesh, **specs))\n",
+    "jit": SETUP + GLOBAL_STEP,
+}
+
+RNG = np.random.default_rng(0)
+TRUTH = np.float32(RNG.normal(size=(64, 64)) / 8)
+START = [np.float32(RNG.normal(size=s) / s[0] ** 0.5) for s in [(64, 128), (128, 64)]]
+
+
+def loss_fn(params, x):
+    tanh = jax.numpy.tanh
+    return ((tanh(x @ params[0]) @ params[1] - tanh(x @ TRUTH)) ** 2).mean()
+
+
+def rows(step: int) -> np.ndarray:
+    return np.float32(np.random.default_rng(step).normal(size=(32, 64)))
+
+
+class Script:
+    """A plain script, with the edits that a cell names."""
+
+    def __init__(self, loop: str, cell: str, algorithm: str, optimizer: str):
+        self.loop, self.edits = loop, re.findall(r"\[(.+?)\]", cell)
+        program = SCRIPTS[loop]
+        for name in self.edits:
+            if name == "local steps":  # `test_your_script_nnx.py` applies its loop too
+                program += EDITS[name].splitlines()[0].removeprefix("+ ")
+            else:
+                program = patched(program, EDITS[name])
+        if codec := re.search("`(.+)`", cell):
+            program = re.sub(r"bagua_jax.compressors.*", codec[1], program)
+        program = program.replace("optax.adam(1e-3)", optimizer)
+
+        self.mesh = jax.make_mesh((4,), ("data",), (jax.sharding.AxisType.Auto,))
+        names: dict[str, Any] = {"jax": jax, "optax": optax, "bagua_jax": bagua_jax}
+        names |= {"cast": compressors.cast, "topk": compressors.topk}
+        name, arguments = algorithm.split("(", 1)
+        names[name] = functools.partial(getattr(algorithms, name), axis_name="data")
+        names["algorithm"] = eval(f"{name}({arguments}", names)
+        names["workers"] = bagua_jax.Workers.on(self.mesh, "data")
+        names["specs"] = {"in_specs": (jax.P(), jax.P("data")), "out_specs": jax.P()}
+        names |= {"mesh": self.mesh, "loss_fn": loss_fn}
+        names["params"] = jax.tree.map(jax.numpy.array, START)
+        exec(program, names)
+        self.step, self.first = names["step"], names["first"]
+
+    def batch(self, step: int) -> Any:
+        if self.loop == "pmap":
+            return rows(step).reshape(4, 8, 64)
+        return jax.device_put(rows(step), jax.NamedSharding(self.mesh, jax.P("data")))
+
+    def place(self, state: Any) -> Any:
+        if self.loop == "pmap":
+            return jax.pmap(lambda _: state)(np.zeros(4))
+        return state
+
+    def train(self, state: Any, begin: int, end: int) -> Any:
+        for i in range(begin, end):
+            state, _ = jax.block_until_ready(self.step(state, self.batch(i)))
+        return state
+
+    def mean(self, state: Any) -> Any:
+        if self.loop == "pmap":
+            return bagua_jax.unreplicate(state)
+        if "own state" in self.edits:
+            return self.step.loop.average(state)
+        return self.step.average(state) if "local steps" in self.edits else state
+
+    def test_loss(self, state: Any) -> float:
+        return float(loss_fn(jax.device_get(self.mean(state)[0]), rows(999)))
+
+    def save(self, state: Any, folder: Path) -> None:
+        if "local steps" in self.edits:
+            with pytest.importorskip(
+                "orbax.checkpoint"
+            ).StandardCheckpointer() as saver:
+                saver.save(folder / "state", state)
+        else:
+            np.savez(folder / "state.npz", **saving.to_arrays(self.mean(state)))
+
+    def restore(self, folder: Path) -> Any:
+        if "local steps" in self.edits:
+            self.step.init(self.first, self.batch(0))
+            with pytest.importorskip(
+                "orbax.checkpoint"
+            ).StandardCheckpointer() as saver:
+                return saver.restore(folder / "state", self.step.abstract())
+        with np.load(folder / "state.npz") as arrays:
+            return self.place(saving.from_arrays(dict(arrays), like=self.first))
+
+    def count(self, state: Any) -> float:
+        names = {"bagua_jax": bagua_jax, "step": self.step, "batch": self.batch(0)}
+        return eval(COUNT, names | {"state": state})
+
+
+class Outcome(NamedTuple):
+    loss: float
+    sent: float
+
+
+@functools.cache
+def unedited(optimizer: str, steps: int) -> Outcome:
+    script = Script("jit", "", "gradient_allreduce()", optimizer)
+    state = script.train(script.first, 0, steps)
+    return Outcome(script.test_loss(state), script.count(state))
+
+
+@pytest.fixture(autouse=True)
+def reminders():
+    """Allow the reminder to use `unreplicate`, which cannot see that a script does."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*unreplicate")
+        yield
+
+
+def test_the_table_has_thirty_cells_and_uses_every_edit():
+    used = {x for _, cell, _ in CELLS.values() for x in re.findall(r"\[(.+?)\]", cell)}
+    assert len(CELLS) == 30 and used == EDITS.keys()
+
+
+@pytest.mark.release_except("bytegrad-pmap", "decentralized-shard_map")
+@pytest.mark.parametrize("name", CELLS)
+def test_a_cell_trains_restarts_and_sends_less(name, tmp_path):
+    adam = "optax.adam(1e-3)"
+    script = Script(*CELLS[name], adam)
+    state = script.train(script.place(script.first), 0, RESTART)
+    script.save(state, tmp_path)
+    state = script.train(state, RESTART, STEPS)
+    loss, plain = script.test_loss(state), unedited(adam, STEPS)
+    assert loss < 0.6 * float(loss_fn(START, rows(999)))
+    assert 0 < script.count(state) < 0.7 * plain.sent
+
+    again = Script(*CELLS[name], adam)
+    state = again.train(again.restore(tmp_path), RESTART, STEPS)
+    assert again.test_loss(state) == pytest.approx(loss, rel=0.01)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize(
+    ("row", "exact"),
+    [("powersgd", "gradient_allreduce()"), ("local_sgd", "local_sgd(local_steps=1)")],
+)
+def test_an_exact_algorithm_gives_the_unedited_loss(row, exact, loop):
+    _, cell, _ = CELLS[f"{row}-{loop}"]
+    script = Script(loop, cell, exact, "optax.sgd(0.5)")
+    loss = script.test_loss(script.train(script.place(script.first), 0, 6))
+    assert loss == pytest.approx(unedited("optax.sgd(0.5)", 6).loss, rel=1e-5)

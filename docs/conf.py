@@ -59,7 +59,7 @@ SIDEBAR = {
     "own_algorithm theory",
     "Scale": "processes slurm cloud elastic asynchrony islands stores activations "
     "overlap wire planning networks gpu_traffic",
-    "Reference": "algorithms compressors configs commands api glossary",
+    "Reference": "algorithms compressors configs costs commands api glossary",
     "Project": "../experiments/README upgrading ../CHANGELOG ../CONTRIBUTING",
 }
 BELOW = {

@@ -91,7 +91,7 @@ class Seen:
 
     def sheet(self, against=AXES, **options):
         """Return the totals in the CSV of compare, and its printed text."""
-        options |= {"table": "costs.csv", "panel": "steps"}
+        options |= {"table": "costs.csv", "panel": "bytes"}
         _, text = self.compare(against=[*against], until="end", **options)
         (row,) = rows_of("costs.csv")
         return totals_of(row), text

@@ -125,7 +125,9 @@ def draw(
             _label_metric(row[0], aligned, key, layout if key == metric else _DEFAULT)
         for panel, axis in zip(panels[1], shown, strict=True):
             _label_axis(panel, aligned, axis, between, layout)
-        handles, labels = panels[1][0].get_legend_handles_labels()
+        # A curve may be missing on an axis whose cost it lacks.
+        legends = [panel.get_legend_handles_labels() for panel in panels[1]]
+        handles, labels = max(legends, key=lambda legend: len(legend[1]))
         columns = legend_columns(labels, figure)
         figure.legend(handles, labels, loc="outside lower center", ncols=columns)
         figure.suptitle(drawable(title))

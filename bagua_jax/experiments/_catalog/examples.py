@@ -462,7 +462,10 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
     ),
 }
 
-_FOR_SHORT_RUNS = dict.fromkeys(("signum", "distributed_lion"), {"learning_rate": 1e-3})
+_FOR_SHORT_RUNS: Mapping[str, Mapping[str, Any]] = {
+    "signum": {"learning_rate": 1e-3},
+    "distributed_lion": {"learning_rate": 1e-3},
+}
 """Values that `bagua-jax list` suggests in place of the papers'; the bytes stay."""
 
 

@@ -1,6 +1,7 @@
 """Run independent replicas of a function, as it is at the time of the call."""
 
 import operator
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -42,9 +43,16 @@ def compile_now(function: Callable[..., Any], *args: Any) -> Callable[..., Any]:
     if debugging.is_on():
         compiled = debugging.watched(jitted)
     else:
-        compiled = compile_once(jitted.lower(*inputs))
+        compiled = compile_once(jitted.lower(*inputs), **_options())
     results = jax.tree.structure(shapes)
     return lambda *xs: results.unflatten(compiled(inputs[0], jax.tree.leaves(xs)))
+
+
+def _options() -> dict[str, Any]:
+    """Compile for a CPU with less effort, unless the user has chosen one."""
+    level = "xla_backend_optimization_level"
+    is_free = level not in os.environ.get("XLA_FLAGS", "")
+    return {level: 1} if is_free and jax.default_backend() == "cpu" else {}
 
 
 def with_outer_constants(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -45,6 +45,7 @@ from bagua_jax.experiments._reports.curves import (
     trailing_median,
     words,
 )
+from bagua_jax.experiments._reports.object_names import spoken
 from bagua_jax.experiments._reports.page_curves import is_plotted, rounded
 from bagua_jax.experiments._reports.seeds import (
     by_task,
@@ -172,7 +173,7 @@ def displacements(runs: Sequence[Finished], better: str) -> list[earlier.Displac
 
 
 def _in_script(data: object) -> str:
-    return json.dumps(data, allow_nan=False).replace("<", "\\u003c")
+    return spoken(json.dumps(data, allow_nan=False)).replace("<", "\\u003c")
 
 
 def _look(color: str) -> dict[str, str]:

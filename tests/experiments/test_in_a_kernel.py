@@ -22,6 +22,12 @@ print([
 """
 LOSSES = "print([run.summary['eval/loss'] for run in runs])"
 BYTES = "print(experiments.frame(runs[-1:])['bytes'].max())"
+STALE = """
+try:
+    curves[0].theory()
+except ValueError as error:
+    print(error, len(curves[-1].theory()))
+"""
 INTERRUPT = """
 import contextlib
 
@@ -55,7 +61,7 @@ def execute(cells: dict[str, str], folder: Path) -> dict[str, list]:
 @pytest.mark.release
 def test_the_tutorial_with_its_edit(tmp_path):
     blocks = re.findall(r"```python\n(.*?)```", PAGE, re.S)
-    model, method, theory, sweep, plot, predict = blocks
+    model, method, theory, sweep, plot, predict, lines, formula = blocks
     cells = {
         "model": model,
         "method": method,
@@ -65,9 +71,12 @@ def test_the_tutorial_with_its_edit(tmp_path):
         "losses": LOSSES,
         "plot": plot,
         "predict": predict,
+        "lines": lines,
+        "formula": formula + "print([x.get_text() for x in figure.legends[0].texts])",
         "edit": method.replace("return mean", "return mean / 100"),
         "second sweep": sweep,
         "later losses": LOSSES,
+        "stale": STALE,
         "interrupt": INTERRUPT,
         "later settings": SETTINGS,
         "bytes": BYTES,
@@ -81,6 +90,9 @@ def test_the_tutorial_with_its_edit(tmp_path):
     for name in "theory", "predict":
         printed = (x.text for x in outputs[name] if x.name == "stdout")
         assert f"```text\n{''.join(printed)}```" in PAGE
+    assert "ours is an estimate" in text["lines"] and "no theory" not in text["lines"]
+    assert text["formula"].count("theory") == text["formula"].count("gamma") == 1
+    assert re.match(r"ours has no theory: the method changed .* 51$", text["stale"])
     assert "near the optimum" in text["theory"]
     assert float(text["bytes"]) == 300 * (2 * 3 / 4) * 4 * 8
     for bits in re.findall(r"[\d.]+ kbit", PAGE):

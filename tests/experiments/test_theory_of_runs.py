@@ -17,6 +17,10 @@ from bagua_jax.experiments.config import Conditions, ConfigError
 from bagua_jax.experiments.runs import _as_trained, _theory
 from bagua_jax.theory import _names
 
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:.*without a clock no client", "ignore:.*no effect on the own optimizer"
+)
+
 RNG = np.random.default_rng(0)
 A = RNG.normal(size=(4, 6, 4)) * RNG.uniform(0.5, 1.2, (4, 1, 4))
 Y = RNG.normal(size=(4, 6)) + A.sum(-1)

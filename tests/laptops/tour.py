@@ -29,7 +29,7 @@ def run_all(cells):
 cells = {cells!a}
 assert run_all(cells) == run_all(cells) == []
 edited = [cell.replace("return mean,", "return 2 * mean,") for cell in cells]
-assert run_all(edited) == ["ours"] * 9
+assert run_all(edited) == ["ours"] * 19
 """
 
 

@@ -146,7 +146,7 @@ class Finished(NamedTuple):
 
         It needs a linear method, and the task ``quadratic`` or a quadratic problem of
         ``theory.from_loss``; see docs/theory.md. The prediction has no rounding errors,
-        so it can go on falling where a run levels off, in float32 at about 1e-7.
+        so it can go on falling where a run levels off at its own.
 
         Returns:
             Records like those of ``metrics``, on the evaluated steps: ``step`` and, if

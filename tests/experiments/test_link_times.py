@@ -192,7 +192,7 @@ def test_an_interrupted_run_with_corrected_times_starts_again(tmp_path, monkeypa
         (old,) = experiments.run(fields, figures=False)
     (old.folder / "summary.json").unlink()
     facts = json.loads((old.folder / "environment.json").read_text())
-    facts["versions"]["bagua-jax"] = "0.13.0rc1"
+    facts["versions"]["bagua-jax"] = "0.13.0"
     (old.folder / "environment.json").write_text(json.dumps(facts))
     (new,) = experiments.run(fields, figures=False, reuse=True)
     assert {x["clock/seconds"] for x in new.metrics} == {0, 1, 2, 3, 4}

@@ -51,8 +51,6 @@ def warn_if_outdated(run: Run, folder: Path) -> None:
     """Warn, once for an experiment, if a version with a known fault began a run."""
     run = run.stored_in(folder, run.key)
     version = _version_of("bagua-jax", run)
-    if version == __version__:  # it has all corrections, also before its release
-        return
     for fault in _FAULTS:
         is_then = _order(fault.since) <= _order(version) < _order(fault.corrected_in)
         if is_then and fault.touches(run):

@@ -59,7 +59,7 @@ LOOPS = {
 }
 WITH_EPOCHS = {"weighting": "equal", "client_optimizer": "keep"}  # other defaults
 NEEDS = {
-    "per_node": {"algorithms": ["decentralized"]},  # a mean is that of the nodes' means
+    "per_node": {"algorithms": ["decentralized"], "rounds": 4},  # not an exact mean
     "weighting": {"sharding": "dirichlet_classes(0.5)"},  # clients of several sizes
     "local_epochs": {"algorithms": [{"name": "fedavg", "local_steps": 1}]},
 }

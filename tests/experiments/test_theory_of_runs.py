@@ -82,7 +82,10 @@ EXACT = {"compressor": "identity"}
 LOCAL = {"local_steps": 3}
 GOSSIP = {**EXACT, "consensus_step_size": 0.4}
 OPTIONS = {
-    "acco": {"inner_optimizer": {"name": "sgd", "learning_rate": 0.1}},
+    "acco": {
+        "learning_rate": 0.1,
+        "inner_optimizer": {"name": "sgd", "learning_rate": 0.1},
+    },
     "async_model_average": {**LOCAL, "staleness": 2},
     "choco_sgd": GOSSIP,
     "cocktail_sgd": EXACT,
@@ -107,7 +110,7 @@ OPTIONS = {
     "fedbuff": {**LOCAL, "outer_learning_rate": 0.5},
     "fedprox": {**LOCAL, "proximal": 0.5},
     "gradient_allreduce": {},
-    "gradient_tracking": {},
+    "gradient_tracking": {"learning_rate": 0.1},
     "hierarchical_averaging": {"periods": {2: 2, 4: None}},
     "local_sgd": LOCAL,
     "low_precision_decentralized": EXACT,
@@ -126,6 +129,7 @@ OPTIONS = {
 }
 UNBIASED = {"compressor": "randk(0.5, mask=private)"}
 RANDOM = {
+    "compressed_sgd": UNBIASED,
     "diana": UNBIASED,
     "ef21": {"compressor": "randk(0.5, mask=private, scaled=false)"},
     "marina": {**UNBIASED, "probability": 0.5},
@@ -168,7 +172,9 @@ def test_with_minibatches_the_theory_is_the_mean_of_the_runs(name, train):
 @pytest.mark.release
 @pytest.mark.parametrize("name", RANDOM)
 def test_random_steps_get_an_estimate_with_its_error(name, train):
-    runs = train({"name": name, **RANDOM[name]}, sweep={"seed": range(48)})
+    batch_size = 2 if name == "compressed_sgd" else "full"
+    entry = {"name": name, **RANDOM[name]}
+    runs = train(entry, batch_size=batch_size, sweep={"seed": range(48)})
     last = assert_within_error(runs)[-1]
     assert 0 < last["eval/gap_error"] == last["eval/loss_error"] < last["eval/gap"] / 5
 

@@ -15,6 +15,7 @@ FORMATS = {
     "f5637f55": 6,
     "20f07c5a": 6,
     "a28c45ab": 6,
+    "74a76dbe": 6,
 }
 """The file format of each release, the oldest first."""
 

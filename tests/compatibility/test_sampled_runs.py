@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from compatibility import sampled_runs, stored_runs
 from compatibility.sampled_runs import RUNS, RUNS_SINCE_0_7, STEPS, STOPS
-from releases import LAST_RELEASE
+from releases import FORMATS, LAST_RELEASE
 
 from bagua_jax import experiments
 from bagua_jax.experiments import cli
@@ -23,6 +23,8 @@ OTHER_TRAINING = ("local_adam", "scaffold_cosine")
 """0.6.0 shared Adam's counter between clients, and kept old rates in the controls."""
 OTHER_EVALUATION = (*OTHER_TRAINING, "batch_norm", "batch_norm_gradients")
 """It also evaluated with the batch statistics of absent clients."""
+
+SINCE_0_7 = [*FORMATS][[*FORMATS].index("b9aecef4") :]
 
 
 @pytest.fixture
@@ -65,11 +67,7 @@ def interrupt(name: str, stop: int) -> None:
 # Runs of 0.11 have a recorded program, which differs on another version of jax.
 @pytest.mark.filterwarnings("ignore:.* is kept although .* jax, jaxlib:UserWarning")
 @pytest.mark.release_except(f"batch_norm_gradients-{LAST_RELEASE}")
-@pytest.mark.parametrize(
-    "run",
-    ["b9aecef4", "bf07944a", "e14fe731", "f5637f55", "20f07c5a", "a28c45ab"],
-    indirect=True,
-)
+@pytest.mark.parametrize("run", SINCE_0_7, indirect=True)
 @pytest.mark.parametrize("name", RUNS | RUNS_SINCE_0_7)
 def test_an_interrupted_run_of_0_7_continues(run, name):
     train_then, test_then = curves(name)

@@ -62,12 +62,13 @@ def follow(
 
 def _advance(step: Step, rate, given, vectors, begin, end):
     slopes, optimum, offsets = given
+    keys = jnp.asarray(REAL)
 
     def one(vector, offset, clock):
         params = vector[: step.params]
         away = params.reshape(step.n, -1) - optimum
         curved = slopes * away if slopes.ndim == 2 else (slopes * away[:, None]).sum(2)
-        new = step(rate, vector, (curved + offset).ravel(), REAL, clock)
+        new = step(rate, vector, (curved + offset).ravel(), keys, clock)
         return jnp.concatenate([params + new[: step.params], new[step.params :]])
 
     def of_all(t, vectors):

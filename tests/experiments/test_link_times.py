@@ -61,6 +61,7 @@ STEPS = {
     "mean": (SGD, {}, 2, 2),
     "star": (gossip("star"), {}, 1, 3),
     "complete": (gossip("complete"), {}, 2, 2),
+    "pair": (gossip("ring"), {"workers": 2}, 1, 1),
     "tree": ("relay_sgd(topology=binary_tree)", {"workers": 7}, 1, 3),
     "directed": (
         "stochastic_gradient_push(topology=static_exponential)",
@@ -257,8 +258,8 @@ def test_a_baseline_in_rounds_is_plain_sgd(tmp_path):
 
 
 @pytest.mark.release
-def test_data_that_cannot_be_pooled_cause_a_warning(tmp_path):
+def test_data_that_cannot_be_pooled_cause_a_note(tmp_path, capsys):
     both = [SGD, {"name": SGD, "label": "single", "workers": 1}]
     fields = fields_of(SGD, task="quadratic", algorithms=both, output=str(tmp_path))
-    with pytest.warns(UserWarning, match="not train on the pooled data"):
-        experiments.run(fields, figures=False)
+    experiments.run(fields, figures=False)
+    assert "not train on the pooled data" in capsys.readouterr().out

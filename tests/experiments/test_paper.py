@@ -13,6 +13,7 @@ from bagua_jax.experiments._commands import base
 from bagua_jax.experiments._reports import (
     aligned,
     colors,
+    columns,
     export,
     figures,
     ranking,
@@ -69,7 +70,9 @@ def test_workers_that_differ_by_rounding_read_same():
     }
     for highest, cells in ((1 + 1e-7, ("same", "same")), (1.5, ("1–1.5", "3e-15"))):
         own = summary | {"eval/loss_worker_max": highest}
-        found = report._format_worker_range("loss", own), report._format_consensus(own)
+        run = Finished(None, {}, own | {"wire": None}, [], [], None)
+        (distance,) = (x for x in columns.of([run], "run") if "consensus" in x.header)
+        found = report._format_worker_range("loss", own), distance.cell([run])
         assert found == cells
 
 

@@ -191,7 +191,7 @@ def is_ever_spent(setting: Aligned, axis: str) -> bool:
     """Return whether a setting has a cost above 0; one worker sends no bytes."""
     pairs = zip(setting.runs, setting.axes, strict=True)
     return any(
-        axis in axes and axes[axis](np.array([run.summary["steps"]]))[0] > 0
+        axis in axes and axes[axis](np.array([run.metrics[-1]["step"]]))[0] > 0
         for run, axes in pairs
     )
 

@@ -50,7 +50,13 @@ class Exchanges:
             _known[key] = self._kinds(steps)
         kinds, order = _known[key]
         of_kinds = [*map(self._of_kind, kinds)]
-        return [of_kinds[k] for k in order.tolist()]
+        exchanges = [of_kinds[k] for k in order.tolist()]
+        arguments = self._run.algorithm.arguments
+        if self._run.workers == 2 and "topology" in arguments:
+            warmup = arguments.get("warmup_steps") or 0
+            of_kinds = [self._of_kind(kind, is_pair=True) for kind in kinds]
+            exchanges[warmup:] = [of_kinds[k] for k in order[warmup:].tolist()]
+        return exchanges
 
     def _kinds(self, steps: int) -> _Kinds:
         jaxpr, axes = self._trace.jaxpr, self._trace.axes
@@ -65,7 +71,8 @@ class Exchanges:
                 return [*table.kinds], table.order[:steps]
         return [_links.Taken()], np.zeros(steps, int)
 
-    def _of_kind(self, taken: _links.Taken) -> Exchange | None:
+    def _of_kind(self, taken: _links.Taken, is_pair: bool = False) -> Exchange | None:
+        """Time a kind of step; the mean of a gossiping pair needs no server."""
         jaxpr, links = self._trace.jaxpr, self._links
         ((axis, workers),) = self._trace.axes.items()
         step = self._trace._count(taken)
@@ -84,9 +91,12 @@ class Exchanges:
         if step.links.uplink is None:
             return Exchange(0)
         routes = _links.routes_of(jaxpr, axis, workers, taken)
-        if routes.between and not (routes.to_server or routes.from_server):
-            pairs = np.array([*routes.between]).T
-            return Exchange(links.between(routes.between, rounds), pairs, round(rounds))
+        sizes = routes.between
+        if is_pair:
+            sizes = dict.fromkeys([(0, 1), (1, 0)], step.links.uplink)
+        if is_pair or (sizes and not (routes.to_server or routes.from_server)):
+            pairs = np.array([*sizes]).T
+            return Exchange(links.between(sizes, rounds), pairs, round(rounds))
         trips = _work.count_rounds(jaxpr, axis, taken, per_mean=2)
         return Exchange(
             links.one_way(routes.to_server, rounds)

@@ -114,7 +114,7 @@ def _slowed_baseline(run: Run) -> bool:
     since="0.13",
 )
 def _mean_link(run: Run) -> bool:
-    if not run.link or run.workers == 1:
+    if not run.link or run.workers <= 2:
         return False
     is_gossip = "topology" in run.algorithm.arguments
     return any(

@@ -61,7 +61,7 @@ STEPS = {
     "mean": (SGD, {}, 2, 2),
     "star": (gossip("star"), {}, 1, 3),
     "complete": (gossip("complete"), {}, 2, 2),
-    "pair": (gossip("ring"), {"workers": 2}, 1, 1),
+    "pair": (gossip("complete"), {"workers": 2}, 1, 1),
     "tree": ("relay_sgd(topology=binary_tree)", {"workers": 7}, 1, 3),
     "directed": (
         "stochastic_gradient_push(topology=static_exponential)",

@@ -114,7 +114,16 @@ def test_unequal_budgets_are_not_ranked_in_silence(lab):
     assert "unequal budgets" in (lab.root / "runs/small/report.html").read_text("utf-8")
 
 
-@pytest.mark.release_except("verses")
+def test_a_baseline_of_one_worker_is_compared_with_care(lab):
+    single = {"name": "gradient_allreduce", "label": "single", "workers": 1}
+    lab.run(where="simulate", algorithms=[single, "bytegrad"])
+    rows, out = compare(lab, "--until", "end", "--against", "bytes")
+    assert [row["gain in bytes over single"] for row in rows] == ["", ""]
+    assert "Traffic is per worker" in out
+    assert "single does not train on the pooled data" in out
+
+
+@pytest.mark.release
 @pytest.mark.parametrize("task", ["verses", "kjv"])
 def test_text_tasks_count_and_label_tokens(lab, task):
     fields = {"workers": 2, "batch_size": 2, "steps": 3, "sharding": "iid"}

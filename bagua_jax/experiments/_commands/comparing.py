@@ -289,6 +289,7 @@ class Comparison:
             notes.append(result_tables.OWN_LOSS)
         if self._question.keeps_best and not self.effect:
             notes += _choices(table)
+        notes += fairness.other_data(self.runs)
         if self._question.is_goal and self._question.until is None:
             notes += fairness.notes(self.kept)
         edges = table.edges()
@@ -314,6 +315,7 @@ def _choices(table: Standings) -> list[str]:
             k
             for k, x in table.chosen.items()
             if table.result(x, table.question.cost)[2]
+            and not costs.is_undefined(table.settings[x], table.question.cost)
         ]
         if missed:
             notes.append(

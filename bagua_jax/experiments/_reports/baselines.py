@@ -104,7 +104,8 @@ def joined(
 
     The gain is the baseline's mean cost over the point's. Its error is that of
     ``(baseline - gain * cost) / mean cost``, in which equal seeds are paired. All three
-    are missing if no baseline fits. ``cost`` and ``cost_error`` repeat the mean.
+    are missing if no baseline fits, or if it costs nothing. ``cost`` and ``cost_error``
+    repeat the mean.
     """
     import pandas
 
@@ -116,7 +117,7 @@ def joined(
     means = points["mean"].to_numpy()
     at = points["x"].to_numpy() if baseline.shares_x else np.nan
     rows = pandas.DataFrame({"key": keys, "x": at, "mean": means}).reset_index()
-    bases = rows.loc[points.index.isin([*baseline.settings]) & np.isfinite(means)]
+    bases = rows.loc[points.index.isin([*baseline.settings]) & (means > 0)]
     pairs = rows.merge(bases, on="key", suffixes=("", "_base"))
     pairs = pairs.loc[pairs["x_base"].isna() | (pairs["x_base"] == pairs["x"])]
     pairs = pairs.sort_values("mean_base", kind="stable").drop_duplicates("index")

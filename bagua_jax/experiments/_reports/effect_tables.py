@@ -14,7 +14,6 @@ from bagua_jax.experiments._reports import (
     percent,
     result_tables,
     seeds,
-    traffic,
 )
 from bagua_jax.experiments._reports.contrasts import Contrasts
 from bagua_jax.experiments._reports.effects import Effect
@@ -57,11 +56,7 @@ def notes(effect: Effect) -> list[str]:
     """Say what else differs between the points of an effect."""
     table = effect.table
     notes = [result_tables.tuning_note(table)] if table.tuned else []
-    is_per_worker = effect.cost in traffic.LINKS or (
-        effect.cost == "bytes" and not traffic.has_nodes(table.runs)
-    )
-    if is_per_worker and len({run.run.workers for run in table.runs if run.run}) > 1:
-        notes.append("Traffic is per worker, and the runs differ in their workers.")
+    notes += result_tables.per_worker_note(table, [effect.cost])
     if effect.followers:
         notes.append(
             f"These change along with {effect.title}: {', '.join(effect.followers)}."

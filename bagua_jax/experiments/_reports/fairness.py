@@ -1,4 +1,4 @@
-"""Say if final values are ranked although their runs had very different budgets."""
+"""Say if runs are ranked although they had very different budgets, or other data."""
 
 import dataclasses
 import math
@@ -10,6 +10,7 @@ from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 
 _GREAT = 2.0  # a ratio of budgets
+_NOT_POOLED = 1.5  # a ratio of data; equal shards drop or repeat only a few samples
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,6 +45,28 @@ def notes(table: Standings) -> list[str]:
     """Return the sentence of :func:`of`, if there is one."""
     doubt = of(table)
     return [doubt.text] if doubt else []
+
+
+def other_data(runs: Sequence[Finished]) -> list[str]:
+    """Name an entry with one worker whose task has made it less data than the rest."""
+    sizes = {}
+    for run in runs:
+        samples = totals.at_end(run, "samples")
+        epochs = totals.at_end(run, "epochs")
+        if samples and epochs:
+            sizes[run.label, run.run.task, run.run.workers] = samples / epochs
+    alone = {
+        label: None
+        for (label, task, workers), size in sizes.items()
+        for (other, its_task, _), its_size in sizes.items()
+        if workers == 1 and other != label and its_task == task
+        if its_size > _NOT_POOLED * size
+    }
+    return [
+        f"{label} does not train on the pooled data of the others, but on a part: the "
+        "task makes samples for each worker. Its results are of another problem."
+        for label in alone
+    ]
 
 
 def _budget(run: Finished) -> float | None:

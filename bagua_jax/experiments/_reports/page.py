@@ -369,7 +369,7 @@ def _opening(table: Standings, between: str) -> str:
     for condition, names in table.contests.items():
         lines = opening.sentences(table.only(names), rose, networks)
         text += _html_paragraph([f"With {condition}:", *lines] if condition else lines)
-    notes = fairness.notes(table) + tuned.edges()
+    notes = fairness.other_data(table.runs) + fairness.notes(table) + tuned.edges()
     if len(table.settings) > 1 and not direction.is_obvious(table.metric):
         name = words(table.metric, table.runs)
         rule = f"Ranked by {name}; {direction.said(table.metric)}."

@@ -170,6 +170,7 @@ def of_costs(
     stated = {headers[axis] for axis in table.question.axes.stated[:1]}
     optional = [header for header in optional if header not in stated]
     notes = [*_target_notes(table, axes), *ranking_notes(table, by)]
+    notes += per_worker_note(table, axes)
     if gains:
         baseline = baselines.of_rows(table)
         reference = baseline.full_name(rename)
@@ -186,6 +187,15 @@ def of_costs(
         Table([*cells_of], rows, optional=[*optional, ranking.DIFFERENCE]),
         notes,
     )
+
+
+def per_worker_note(table: Standings, shown: Collection[str]) -> list[str]:
+    """Say that the traffic among some costs is per worker, if the workers differ."""
+    has_bytes = "bytes" in shown and not traffic.has_nodes(table.runs)
+    has_traffic = has_bytes or any(link in shown for link in traffic.LINKS)
+    if has_traffic and len({run.run.workers for run in table.runs if run.run}) > 1:
+        return ["Traffic is per worker, and the runs differ in their workers."]
+    return []
 
 
 def _cost_headers(table: Standings) -> dict[str, str]:

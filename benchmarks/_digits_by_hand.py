@@ -87,7 +87,8 @@ def main(rate: float) -> None:
     images = np.float32(stored["images"][order].reshape(len(order), -1) / 16)
     labels = np.int32(stored["labels"][order])
     cut = len(order) * 4 // 5
-    train, test = jax.device_put([(images[s], labels[s]) for s in np.s_[:cut, cut:]])
+    train = jax.device_put((images[:cut], labels[:cut]))
+    test = jax.device_put((images[cut:], labels[cut:]))
     parts = [rng.normal(0, (2 / 64) ** 0.5 * (len(s) > 1), s).ravel() for s in SHAPES]
     start = np.tile(np.float32(np.concatenate(parts)), (WORKERS, 1))
 

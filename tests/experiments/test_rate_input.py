@@ -1,5 +1,7 @@
 """A single run takes its learning rate as an input only if all its bits stay."""
 
+from typing import Any
+
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -20,7 +22,7 @@ ROWS = np.float32(RNG.normal(size=(120, 9))), np.float32(RNG.normal(size=120))
 DATA = Data(train=ROWS, test=ROWS, labels=np.zeros(120, int))
 
 
-def task_of(change=lambda w: w, dtype=np.float32) -> Task:
+def task_of(change=lambda w: w, dtype: Any = np.float32) -> Task:
     start = {"w": RNG.normal(size=(9, 40)) / 30, "v": RNG.normal(size=40) / 9, "b": 0.1}
 
     def loss(params, batch):
@@ -35,7 +37,7 @@ PLAIN = task_of()
 PRUNED = task_of(lambda w: jnp.where(abs(w) > 0.01, w, 0))  # its gradient is selected
 
 
-def run_of(algorithm="gradient_allreduce", optimizer=f"sgd({RATE})", **fields):
+def run_of(algorithm: Any = "gradient_allreduce", optimizer=f"sgd({RATE})", **fields):
     config = {"experiment": "bits", "task": "quadratic", "workers": 6, "steps": 12}
     config |= {"batch_size": 10, "optimizer": optimizer, "algorithms": [algorithm]}
     (run,) = catalog.resolve(parse_experiment(config | {"where": "simulate"} | fields))

@@ -307,6 +307,7 @@ INTERNALS = {
         "_internal.briefings",
         "_internal.in_optax",
         "_internal.jaxprs",
+        "experiments.runs._training.rate_input",
         "experiments.runs._training.untyped",
         "experimental._grouping",
         "experimental._operations",

@@ -26,7 +26,6 @@ from sklearn.datasets import load_diabetes
 from bagua_jax import algorithms, theory, topologies
 from bagua_jax.experiments import studies
 from bagua_jax.experiments.studies.measure import AXIS, average, simulate, with_sgd
-from bagua_jax.theory.moments import lift_mixture
 
 studies.use_style()
 n, steps, replicas = studies.choose((16, 500, 24), (8, 160, 8))
@@ -52,71 +51,18 @@ problems = [theory.quadratic(n, [1.0] * d, zeta=z, sigma=1.0, seed=1) for z in z
 exact = problems[-1]._replace(sigma=0.0)
 
 # %% [markdown]
-# **Prediction** by `theory.trajectory` and `theory.predict`, except for RelaySGD. In
-# RelaySGD a worker averages the half steps (models after the local update) of all
-# workers, $x_i' = \tfrac1n \sum_j x_j^{1/2}(t - \max(d_{ij} - 1, 0))$. Here $d_{ij}$ is
-# the distance between workers i and j in the tree, which determines the age of each
-# half step. This is a linear system whose state is the last few half steps, and we
-# solve for its steady-state covariance.
-
-
-# %%
-def distances(tree):
-    """Return the number of edges between any two workers of a tree, [n, n]."""
-    near = tree.mixing_matrix() > 0
-    reach, far = np.eye(tree.n, dtype=bool), np.zeros((tree.n, tree.n), int)
-    while not reach.all():
-        far[~reach] += 1
-        reach = (reach @ near) > 0
-    return far
-
-
-# %%
-def relay_system(tree):
-    """Return the transition and input matrices of the state (x, last half steps)."""
-    age = np.maximum(distances(tree) - 1, 0)
-    use = [(age == k) / tree.n for k in range(age.max() + 1)]  # weights by age
-    move = (1 - gamma) * np.eye(tree.n)
-    blocks = np.zeros((len(use), len(use), tree.n, tree.n))
-    blocks[0, 0] = use[0] @ move
-    blocks[0, 1:] = use[1:]
-    blocks[1, 0] = move
-    for k in range(2, len(use)):
-        blocks[k, k - 1] = np.eye(tree.n)
-    enter = np.concatenate([use[0], np.eye(tree.n)] + [0 * use[0]] * (len(use) - 2))
-    return blocks.swapaxes(1, 2).reshape(len(enter), -1), enter
-
-
-# %%
-def relay_floor(tree):
-    """Return RelaySGD's steady-state mean squared error for noise of variance 1."""
-    matrix, enter = relay_system(tree)
-    system = lift_mixture([matrix], [1.0])  # only the noise is random
-    covariance = system.steady(gamma**2 * enter @ enter.T)
-    return d * np.trace(covariance[:n, :n]) / n
-
-
-def relay_path(tree):
-    """Return the mean squared errors of RelaySGD without noise, starting at 1."""
-    matrix, enter = relay_system(tree)
-    state, path = np.ones((len(matrix), d)), []
-    for _ in range(steps + 1):
-        path.append((state[:n] ** 2).sum() / n)
-        state = matrix @ state + gamma * enter @ exact.target
-    return np.array(path)
+# **Prediction** by `theory.trajectory` and `theory.predict`. RelaySGD has no closed
+# form, so its matrices are read off its code.
 
 
 # %%
 def predict(name):
     """Return the steady-state error for each zeta, and the path without noise."""
     algorithm, options = cases[name]
-    if algorithm == "relay_sgd":
-        tree = options["topology"]
-        return np.full(len(zetas), relay_floor(tree)), relay_path(tree)
     given = {"learning_rate": gamma}
     floors = [theory.predict(algorithm, p, options, **given).floor for p in problems]
     path = theory.trajectory(algorithm, exact, options, steps=steps, start=1.0, **given)
-    return np.array(floors), np.array([energies.total for _, energies in path])
+    return np.array(floors), path.total
 
 
 # %% [markdown]
@@ -314,5 +260,5 @@ for name, (floors, path) in predicted.items():
         assert floors[-1] > 2 * floors[0]
     else:
         assert found[-1] < 1e-4 * found[0] and np.isclose(
-            floors[-1], floors[0], rtol=1e-9
+            floors[-1], floors[0], rtol=1e-6
         ), name

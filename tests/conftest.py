@@ -52,7 +52,9 @@ settings.load_profile("any machine")
 
 # Users' modules, which register their methods when they are imported.
 collect_ignore = [
+    "cost_laws/methods.py",
     "experiments/late_methods.py",
+    "experiments/link_methods.py",
     "experiments/own_federated.py",
     "experiments/own_methods.py",
     "experiments/phased_methods.py",

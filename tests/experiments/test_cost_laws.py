@@ -227,13 +227,13 @@ def test_all_of_the_workers_are_all(seen, kind):
     assert_equal_costs(seen(waiting), seen(some))
 
 
-@for_each(kinds.NEVER)
+@for_each(kinds.NEVER, "gossip")
 def test_equal_workers_without_a_link_never_wait(seen, kind):
     kind = kind | kinds.TIMED | {"step_seconds": STEP}
     assert_equal_costs(seen(changed(kind, wait="never")), seen(kind))
 
 
-@for_each({kind["algorithm"]["name"]: kind for kind in kinds.COMPRESSIBLE})
+@for_each({kind["algorithm"]["name"]: kind for kind in kinds.COMPRESSIBLE}, "ef_sgd")
 def test_compression_saves_traffic_and_nothing_else(seen, kind):
     few = seen(changed(kind, compressor="topk(0.1)"))
     whole = seen(changed(kind, compressor="identity"))
@@ -243,7 +243,7 @@ def test_compression_saves_traffic_and_nothing_else(seen, kind):
         assert_equal_costs(whole, seen(kind), COSTS[-2:])
 
 
-@for_each(["compressed downlink"])
+@for_each(["compressed downlink"], "compressed downlink")
 def test_the_compressor_of_a_server_saves_only_the_downlink(seen, kind):
     assert_equal_costs(seen(kind), seen(EXACT), COSTS[:-1])
     assert seen(kind).total["downlink"] < seen(EXACT).total["downlink"]

@@ -109,7 +109,6 @@ def test_a_slow_link_makes_a_long_run_short():
     assert len(found) - 1 == 3600 // (0.001 + 50 + 2 * MODEL)
 
 
-@pytest.mark.release
 def test_a_long_timeline_is_that_of_its_steps(monkeypatch):
     fields = {"step_seconds": "1ms+1ms", "link": "10kbit@1s"}
     monkeypatch.setattr("bagua_jax.experiments.runs._clock.peers._SAMPLE", 7)
@@ -179,7 +178,6 @@ def test_the_arguments_of_a_slowdown_have_names():
     assert (rows[0]["slowdown.factor"], rows[1]["slowdown.sigma"]) == (8, 2)
 
 
-@pytest.mark.release
 def test_an_interrupted_run_with_corrected_times_starts_again(tmp_path, monkeypatch):
     fields = fields_of(SGD, workers=1, checkpoint_every=2, output=str(tmp_path))
     write = member.Member.write

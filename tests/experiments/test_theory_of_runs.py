@@ -289,7 +289,6 @@ def without_labels():
     return task._replace(loss=lambda x, batch: task.loss(x, [batch[0], 0 * batch[1]]))
 
 
-@pytest.mark.release
 def test_a_problem_with_a_replaced_loss_is_another_task(train):
     fields = {"workers": 4, "sharding": "natural", "batch_size": "full"}
     (run,) = train(task=without_labels, **fields)
@@ -312,7 +311,6 @@ def test_a_loop_over_problems_gives_no_run_the_data_of_another(names, train):
     assert_exact(last)
 
 
-@pytest.mark.release
 def test_the_precision_of_the_caller_does_not_matter(train):
     (run,) = train(compute="float32")
     due = run.theory()

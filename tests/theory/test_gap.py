@@ -120,7 +120,6 @@ def test_a_quadratic_measures_models_in_float64():
         problem.gap(x[:, :1])
 
 
-@pytest.mark.release
 def test_a_convex_loss_has_a_gap_without_an_optimum_or_constants():
     def loss(x, batch):  # only the sum of the two leaves matters
         return jax.nn.softplus(batch[1] * (batch[0] @ (x["a"] + x["b"]))).mean()
@@ -137,7 +136,6 @@ def test_a_convex_loss_has_a_gap_without_an_optimum_or_constants():
         _ = problem.smoothness
 
 
-@pytest.mark.release
 def test_a_gradient_that_is_not_of_the_loss_predicts_no_gap():
     def loss(x, batch):
         return squares(x, batch) + jax.lax.stop_gradient(squares(x, batch))
@@ -178,7 +176,6 @@ def test_the_code_of_gossip_has_its_rate_from_equal_starts(scale):
     assert found.floor == pytest.approx(0)
 
 
-@pytest.mark.release
 def test_the_rate_0_leaves_the_closed_form_of_other_rates():
     problem = theory.quadratic(8, [1.0], zeta=1.0, sigma=1.0)
     both, one = (
@@ -189,7 +186,6 @@ def test_the_rate_0_leaves_the_closed_form_of_other_rates():
     assert [field[1] for field in both[:5]] == [*one[:5]]
 
 
-@pytest.mark.release
 def test_a_mean_gradient_keeps_the_differences_of_unequal_starts():
     given = {"learning_rate": 0.5, "start": [[1.0], [3.0]]}
     found = theory.predict("gradient_allreduce", theory.quadratic(2, [1.0]), **given)

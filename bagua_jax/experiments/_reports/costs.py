@@ -189,10 +189,11 @@ def is_undefined(setting: Aligned, axis: str) -> bool:
 
 def is_ever_spent(setting: Aligned, axis: str) -> bool:
     """Return whether a setting has a cost above 0; one worker sends no bytes."""
-    pairs = zip(setting.runs, setting.axes, strict=True)
     return any(
-        axis in axes and axes[axis](np.array([run.metrics[-1]["step"]]))[0] > 0
-        for run, axes in pairs
+        axes[axis](np.array([record["step"]]))[0] > 0
+        for run, axes in zip(setting.runs, setting.axes, strict=True)
+        for record in run.metrics[-1:]
+        if axis in axes
     )
 
 

@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from bagua_jax.experiments._reports import seeds
 from bagua_jax.experiments._reports.standings import Standings
@@ -74,7 +74,7 @@ def _budget(run: Finished) -> float | None:
 
 
 def _gap(
-    groups: dict[str, Sequence[Finished]],
+    groups: Mapping[str, Sequence[Finished]],
     cost: Callable[[Finished], float | None],
     what: str,
 ) -> str:

@@ -2,7 +2,7 @@
 
 import functools
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -154,7 +154,7 @@ def _warmup_steps(run: Stored) -> int:
 # --- uplink and downlink ---
 
 
-def _link_bits(run: Stored, links: list[str]) -> Total | None:
+def _link_bits(run: Stored, links: Sequence[str]) -> Total | None:
     summary = run.summary
     means = []
     for phase in PHASES:

@@ -179,18 +179,22 @@ def test_random_steps_get_an_estimate_with_its_error(name, train):
     assert 0 < last["eval/gap_error"] == last["eval/loss_error"] < last["eval/gap"] / 5
 
 
-def test_minibatch_sgd_follows_the_moments_of_numpy(train):
-    (run,) = train(batch_size=2, steps=5, compute="float32")
+@pytest.mark.release_except("4")
+@pytest.mark.parametrize("workers", [4, 1])
+def test_minibatch_sgd_follows_the_moments_of_numpy(workers, train):
+    entry = {"name": "gradient_allreduce", "workers": workers}
+    (run,) = train(entry, batch_size=2, steps=5, compute="float32")
     rows = np.concatenate([A, -Y[..., None]], -1)
     each = np.zeros((4, 6, 5, 5))  # a row's gradient, as a matrix for (x, 1)
     each[:, :, :4] = A[..., None] * rows[:, :, None]
+    each = each.reshape(workers, -1, 5, 5)
     away = each - each.mean(1, keepdims=True)
     step = np.eye(5) - 0.1 * each.mean((0, 1))
     start = np.r_[np.full(4, -0.5), 1]
     second, due = np.outer(start, start), []
     for _ in range(6):
         due.append(np.einsum("ira,ab,irb", rows, second, rows) / 48)
-        noise = (away @ second @ away.mT).mean((0, 1)) / (4 * 2)
+        noise = (away @ second @ away.mT).mean((0, 1)) / (workers * 2)
         second = step @ second @ step.T + 0.1**2 * noise
     np.testing.assert_allclose(column(run.theory(), "eval/loss"), due, 1e-10)
 
@@ -242,6 +246,14 @@ def test_the_theory_reads_the_settings_of_the_run(name, train):
         assert _theory.of(runs)[-1][key] == pytest.approx(mean, 1e-9)
 
 
+def test_a_baseline_has_the_theory_and_the_constants_of_the_pooled_rows(train):
+    entry = {"name": "local_sgd", **LOCAL, "workers": 1}
+    (run,) = train(entry, optimizer={"learning_rate": "0.5/L_max"})
+    assert_exact(run)
+    smoothness = np.linalg.norm(A.reshape(24, 4), 2) ** 2 / 24
+    assert run.summary["formulas"]["0.5/L_max"] == pytest.approx(0.5 / smoothness)
+
+
 def with_stopped_gradient(x, batch):
     return loss(x, batch) + jax.lax.stop_gradient(loss(x, batch))
 
@@ -263,6 +275,10 @@ REFUSED = {
     "only once.*float64": {"own": ("gradient", with_fixed_mask), "compute": "float32"},
     "not quadratic": {"task": problem_of(loss=lambda x, b: jnp.exp(loss(x, b) / 9))},
     "stop_gradient": {"task": problem_of(loss=with_stopped_gradient)},
+    "average its rows": {
+        "task": problem_of(loss=lambda x, batch: len(batch[1]) * loss(x, batch) / 24),
+        "algorithms": [{"name": "gradient_allreduce", "workers": 1}],
+    },
     "multiple of the round": {
         "algorithms": [{"name": "fedavg", "local_steps": 3, **UNBIASED}],
         "steps": 4,

@@ -153,16 +153,14 @@ def _predict(
         code = curves.CodeOfRun(make, quadratic, start, is_single=is_single)
         least_loss = None
     else:
-        problem = _with_batches_of(run, problem)
+        rows = _with_batches_of(run, problem)._rows
         layout = problem._layout
         start = layout.vectors(problem.params, (), "theory")
         code = curves.CodeOfRun(
-            make, problem._rows, start, layout.on_vectors, is_single=is_single
+            make, rows, start, layout.on_vectors, is_single=is_single
         )
         least_loss = problem.least_loss
-    rate = _building.learning_rate(
-        run
-    )  # only the test of linearity uses it, as a scale
+    rate = _building.learning_rate(run)  # only a scale for the test of linearity
     try:
         curve = curves.curve(code, rate if isinstance(rate, float) else 1.0, times)
     except NotLinearError as error:
@@ -178,9 +176,25 @@ def _with_batches_of(run: Run, problem: LossProblem) -> LossProblem:
         )
     if problem._has_foreign_gradient:
         raise ValueError(FOREIGN_GRADIENT)
+    if run.workers < problem.n:
+        problem = _of_one_worker(problem)
     return problem._with_batch_size(
         None if run.batch_size == "full" else run.batch_size
     )
+
+
+def _of_one_worker(problem: LossProblem) -> LossProblem:
+    """Return what a baseline trains, if that is the loss by which it is measured."""
+    pooled = problem._pooled()
+    measured = problem._expansion.whole.mean(0)
+    miss = abs(pooled._expansion.whole[0] - measured).max()
+    tolerance = 1e-4 if problem._full.is_single else 1e-9
+    if pooled._expansion.miss or not miss <= tolerance * abs(measured).max():
+        raise ValueError(
+            "its one worker has all rows, and the loss on them is not the mean of the "
+            "workers' losses. Let the loss average its rows"
+        )
+    return pooled
 
 
 def _quadratic_of(batches: feed.Feed) -> Quadratic:

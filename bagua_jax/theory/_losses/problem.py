@@ -163,6 +163,19 @@ class LossProblem:
         other._batch = self._loss_on(size or self._samples)
         return other
 
+    def _pooled(self) -> "LossProblem":
+        """Return the problem of one worker with all rows; errors as in `_loss_on`."""
+        other = copy.copy(self)
+        for name, member in vars(LossProblem).items():
+            if isinstance(member, functools.cached_property):
+                vars(other).pop(name, None)
+        other.n = 1
+        other._samples = self.n * self._samples
+        other._columns = [a.reshape(1, -1, *a.shape[2:]) for a in self._columns]
+        other._full = self._loss_on(other._samples)
+        other._batch = self._loss_on(self._batch_size or other._samples)
+        return other
+
     @property
     def _minimum(self) -> np.ndarray:
         """The optimum [d]; a ``NoPredictionError`` if there is none."""

@@ -1,6 +1,5 @@
 """The closed forms: for some algorithms, a hand-written recursion of modes."""
 
-import bisect
 import inspect
 import itertools
 import math
@@ -112,57 +111,6 @@ class Case(NamedTuple):
             "is NaN. If the floor is lower, estimate it from the rate."
         )
         return math.nan
-
-
-class Consensus(Case):
-    """A case with the learning rate 0, in which a round only scales each mode.
-
-    A mode with the factor 1, such as the mean, keeps its start and has no rate.
-    """
-
-    @classmethod
-    def of(cls, case: Case) -> "Consensus | None":
-        """Return the case as this kind; ``None`` if it has a state or random steps."""
-        first = case.parts[0][0].modes
-        is_plain = first.transition.shape[-1] == 1 and not first.message.variance
-        if is_plain and abs(first.transition).max() <= 1 + 1e-12:
-            if not (abs(first.transition + 1) < 1e-9).any():  # it would never settle
-                return cls(*case)
-        return None
-
-    @property
-    def _factors(self) -> np.ndarray:
-        """[n], by which a round multiplies the square of each mode."""
-        factors = abs(self.parts[0][0].modes.transition[:, 0, 0]) ** 2
-        return np.where(factors < 1 - 1e-12, factors, 1.0)
-
-    @property
-    def rate(self) -> float:
-        """The factor of the slowest mode that decays; 1 if none does."""
-        decaying = self._factors[self._factors < 1]
-        slowest = decaying.max() if len(decaying) else 1.0
-        return float(slowest ** (1 / self.parts[0][0].modes.steps))
-
-    def _after(self, rounds: float) -> list[moments.Energies]:
-        left = np.sqrt(self._factors**rounds)[:, None]
-        return [
-            next(part.energies(left * start, offsets))
-            for part, start, offsets in self.parts
-        ]
-
-    def floor(self) -> tuple[float, ...]:
-        """Return the limits of the error, its consensus, the gap and the gradient."""
-        mean, *others = self._summed(self._after(math.inf))
-        return mean + others[0], *others
-
-    def steps_to(self, target: float) -> float:
-        """Return the steps until the error, which never rises, is at most a target."""
-
-        def is_reached(rounds: int) -> bool:
-            return sum(e.total for e in self._after(rounds)) <= target
-
-        rounds = bisect.bisect_left(range(2**62), True, key=is_reached)
-        return rounds * self.parts[0][0].modes.steps if rounds < 2**62 else math.inf
 
 
 def case(

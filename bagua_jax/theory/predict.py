@@ -15,6 +15,7 @@ from bagua_jax.theory import (
     _arguments,
     _by_name,
     _closed_forms,
+    _consensus,
     _derived,
     moments,
 )
@@ -279,8 +280,7 @@ def _closed(
     largest = cases[0].largest_learning_rate()
     found = []
     for rate, case in zip(rates, cases, strict=True):
-        # To a closed form, the mean that the rate 0 conserves looks unstable.
-        if case := case if rate else _closed_forms.Consensus.of(case):
+        if case := case if rate else _consensus.of(case):
             found.append((_values(case, largest, target), None))
         else:
             found += read([rate], largest)

@@ -1,5 +1,6 @@
 """The gap and the gradient of problems and predictions, and average consensus."""
 
+import itertools
 import pickle
 
 import jax
@@ -162,6 +163,35 @@ def test_average_consensus_converges(n):
     assert found.rate == pytest.approx(rate, 1e-12) and found.consensus == 0
     assert (found.floor, found.gap) == pytest.approx((4, 2))
     assert found.steps_to_target == np.ceil(np.log(0.001 / 0.5) / np.log(rate))
+
+
+def test_compressed_consensus_is_exact():
+    eye = np.eye(N)
+    mix = np.block([[eye, 0.3 * (RING - eye)], [0 * eye, eye]])  # of (x, public copy)
+    masks = itertools.product((0, 1), repeat=N)  # in gossip, each worker draws its own
+    sent = [eye * kept for kept in masks]
+    steps = np.array([mix @ np.block([[eye, 0 * eye], [m, eye - m]]) for m in sent])
+    second = np.pad(TARGETS @ TARGETS.T, (0, N))
+    errors = []
+    for _ in range(60):
+        errors.append(second[:N, :N].trace() / N)
+        second = (steps @ second @ steps.mT).mean(0)
+    floor = (TARGETS.mean(0) ** 2).sum()
+    left = np.array(errors) - floor
+
+    found = theory.predict(
+        "choco_sgd",
+        theory.quadratic(N, [1.0, 1.0], sigma=1.0),
+        compressor=compressors.randk(0.5, scaled=False),
+        consensus_step_size=0.3,
+        learning_rate=0,
+        start=TARGETS,
+        target=floor + 1e-4,
+    )
+    assert found.standard_error is None and found.consensus == 0
+    assert (found.floor, found.gap) == pytest.approx((floor, floor / 2))
+    assert found.rate == pytest.approx(left[-1] / left[-2], 1e-2)
+    assert found.steps_to_target == np.argmax(left <= 1e-4)
 
 
 @pytest.mark.release

@@ -368,7 +368,7 @@ def test_compare_draws_each_line_or_says_why_not(train, capsys):
     (panel,) = figure.axes
     solid = {x.get_label(): x for x in panel.get_lines()}
     dashed = {x.get_color(): x for x in dashed_lines(panel)}
-    assert len(dashed) == 2
+    assert len(dashed) == 2 and "signum (no theory)" in solid
     for label in "decentralized", "gradient_allreduce":
         line = dashed[solid[label].get_color()]
         np.testing.assert_allclose(

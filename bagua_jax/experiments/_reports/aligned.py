@@ -215,6 +215,8 @@ def _plot(
             if isinstance(line, theory_lines.Line):
                 theory_lines.draw(panel, line, setting, axis, look, is_logarithmic)
                 predicted.append(line)
+            elif line:  # another curve's dashes may lie on it
+                name += " (no theory)"
         band(
             panel,
             at[kept],

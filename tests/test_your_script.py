@@ -213,3 +213,9 @@ def test_an_exact_algorithm_gives_the_unedited_loss(row, exact, loop):
     script = Script(loop, cell, exact, "optax.sgd(0.5)")
     loss = script.test_loss(script.train(script.place(script.first), 0, 6))
     assert loss == pytest.approx(unedited("optax.sgd(0.5)", 6).loss, rel=1e-5)
+
+
+def test_the_unedited_shard_map_has_n_times_the_mean_gradient():
+    script = Script("shard_map", "", "gradient_allreduce()", "optax.sgd(0.5 / 4)")
+    loss = script.test_loss(script.train(script.first, 0, 6))
+    assert loss == pytest.approx(unedited("optax.sgd(0.5)", 6).loss, rel=1e-5)

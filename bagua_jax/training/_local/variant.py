@@ -321,5 +321,5 @@ def warn_that_calls_count(sign: str) -> None:
         f"local_training: {sign}, but the algorithm counts calls, not optimizer steps. "
         "With k micro-batches per update, multiply its local_steps, staleness and "
         "warmup_steps by k; you can then ignore this warning. Or loop over the "
-        "micro-batches inside the step."
+        "micro-batches inside the step; if yours already does, change nothing."
     )

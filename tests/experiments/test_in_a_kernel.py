@@ -22,6 +22,11 @@ print([
 """
 LOSSES = "print([run.summary['eval/loss'] for run in runs])"
 BYTES = "print(experiments.frame(runs[-1:])['bytes'].max())"
+LINES = """
+dashed = [x for x in figure.axes[0].lines if x.is_dashed() and len(x.get_ydata())]
+measured = np.mean([run.summary["eval/gap"] for run in curves[:10]])
+print([float(measured), *(float(x.get_ydata()[-1]) for x in dashed[:2])])
+"""
 STALE = """
 try:
     curves[0].theory()
@@ -77,6 +82,10 @@ def test_the_tutorial_with_its_edit(tmp_path):
         "second sweep": sweep,
         "later losses": LOSSES,
         "stale": STALE,
+        "earlier lines": LINES,
+        "second lines": lines,
+        "second formula": formula,
+        "later lines": LINES,
         "interrupt": INTERRUPT,
         "later settings": SETTINGS,
         "bytes": BYTES,
@@ -93,6 +102,10 @@ def test_the_tutorial_with_its_edit(tmp_path):
     assert "ours is an estimate" in text["lines"] and "no theory" not in text["lines"]
     assert text["formula"].count("theory") == text["formula"].count("gamma") == 1
     assert re.match(r"ours has no theory: the method changed .* 51$", text["stale"])
+    _, baseline, ours = ast.literal_eval(text["earlier lines"])
+    measured, same, edited = ast.literal_eval(text["later lines"])
+    assert same == baseline and edited > 10 * ours
+    assert edited == pytest.approx(measured, 0.02)
     assert "near the optimum" in text["theory"]
     assert float(text["bytes"]) == 300 * (2 * 3 / 4) * 4 * 8
     for bits in re.findall(r"[\d.]+ kbit", PAGE):

@@ -10,6 +10,7 @@ then with another learning rate. A script in plain JAX is the floor for ``digits
 """
 
 import argparse
+import compileall
 import json
 import math
 import os
@@ -99,6 +100,8 @@ def second_try(configs: list[str], against: Path | None, top: Path) -> None:
     checkouts = {"this": HERE.parent} | (
         {"other": against.resolve()} if against else {}
     )
+    for checkout in checkouts.values():  # as pip does; or else each try would
+        compileall.compile_dir(checkout / "bagua_jax", quiet=1)
     print("config      try    plain JAX, s  this version, s  other version, s  ratio")
     for number, config in enumerate(configs):
         for name, rate in zip(("first", "second"), RATES, strict=True):

@@ -52,6 +52,8 @@ def of_settings(groups: Mapping[str, Sequence[Finished]], metric: str) -> list[s
 
 def without_progress(run: Finished, metric: str) -> str:
     """Return the part of :func:`describe` that does not need a risen loss."""
+    if run.run and run.run.resume_from:  # its training began in another run
+        return ""
     tested = (x for x in _series.names(run.metrics) if x.startswith("eval/"))
     metric = next(filter(direction.is_known, [metric, *tested]), "train/loss")
     _, values = _series.curve(run.metrics, metric)

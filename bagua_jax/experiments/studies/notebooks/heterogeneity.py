@@ -260,5 +260,5 @@ for name, (floors, path) in predicted.items():
         assert floors[-1] > 2 * floors[0]
     else:
         assert found[-1] < 1e-4 * found[0] and np.isclose(
-            floors[-1], floors[0], rtol=1e-6
+            floors[-1], floors[0], rtol=1e-9
         ), name

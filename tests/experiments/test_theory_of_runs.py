@@ -221,6 +221,15 @@ def with_fixed_mask(*, axis_name, seed=0):
     return gradients.transform("with_fixed_mask", init, step, axis_name)
 
 
+def with_rare_deaths(*, axis_name, seed=0):
+    def step(grads, state, params, plan):
+        lives = jax.random.uniform(jax.random.key(seed), (4,)) > 1e-4
+        own = lives[jax.lax.axis_index(axis_name)] * grads["w"]
+        return {"w": jax.lax.pmean(own, axis_name)}, state
+
+    return gradients.transform("with_rare_deaths", lambda x: (), step, axis_name)
+
+
 NESTEROV = {"learning_rate": "0.5/L_max", "momentum": 0.5, "nesterov": True}
 SETTINGS = {
     "quadratic": {"task": "quadratic", "workers": 2, "batch_size": 64, "seed": 3},
@@ -273,6 +282,7 @@ REFUSED = {
         "optimizer": {"name": optax.contrib.schedule_free_sgd, "learning_rate": 0.1}
     },
     "only once.*float64": {"own": ("gradient", with_fixed_mask), "compute": "float32"},
+    "rarely matter": {"own": ("gradient", with_rare_deaths), "compute": "float32"},
     "not quadratic": {"task": problem_of(loss=lambda x, b: jnp.exp(loss(x, b) / 9))},
     "stop_gradient": {"task": problem_of(loss=with_stopped_gradient)},
     "average its rows": {

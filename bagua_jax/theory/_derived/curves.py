@@ -137,15 +137,18 @@ class CodeOfRun(Code):
         found = self._timing
         if found is None or found.record.clocks.shape[1] != (~prober.is_data).sum():
             found = self._timing = super()._find_timing(prober, rate, steps)
-        self._note_fixed_draw(found.has_fixed_draw or prober.step.starts_with_draws)
+        # A draw without any effect in the probes may have one with another seed.
+        is_fixed = prober.step.has_draws and not found.has_fresh_draws
+        self._note_fixed_draw(is_fixed or prober.step.starts_with_draws)
         return found
 
     def _note_fixed_draw(self, is_fixed: bool) -> None:
         self.has_fixed_draw |= is_fixed
         if is_fixed and self._is_single:
             raise NoPredictionError(
-                "the method draws some random numbers only once, and the theory's "
-                "float64 may draw others than float32. Use compute: float64"
+                "the method draws some random numbers only once, or they rarely "
+                "matter, and the theory's float64 may draw others than float32. Use "
+                "compute: float64"
             )
 
     def _require_small(self, numbers: int) -> None:

@@ -27,6 +27,7 @@ class Timing(NamedTuple):
         period: steps after which they repeat; ``None`` if they do not.
         random_round: steps whose draws are independent of all others; 0 without draws.
         has_fixed_draw: whether it draws once, and then repeats the same steps.
+        has_fresh_draws: whether new draws keep changing its steps.
     """
 
     record: Record
@@ -34,6 +35,7 @@ class Timing(NamedTuple):
     period: int | None
     random_round: int = 0
     has_fixed_draw: bool = False
+    has_fresh_draws: bool = False
 
 
 def find(prober: Prober, rate: float, steps: int | None = None) -> Timing:
@@ -74,7 +76,7 @@ def find(prober: Prober, rate: float, steps: int | None = None) -> Timing:
         period = period and length
     elif prober.step.rereads_batch:
         length = period or 1
-    return Timing(record, warmup, period, length, has_fixed_draw)
+    return Timing(record, warmup, period, length, has_fixed_draw, is_random)
 
 
 def again(prober: Prober, rate: float, known: Timing) -> Timing:

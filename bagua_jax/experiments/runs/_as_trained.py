@@ -18,9 +18,10 @@ from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._files import folders, integrity, origin
 from bagua_jax.experiments.runs._training import verdicts
 
-_CURE = (
-    "Restore the original, or run it again. To keep several problems, pass them in one "
-    "call, as sweep={'task': problems}"
+_CURE = "Restore the original, or run it again"
+_CURE_OF_DATA = (
+    f"{_CURE}. To keep several problems, pass them in one call, as "
+    "sweep={'task': problems}"
 )
 
 
@@ -78,7 +79,8 @@ def unchanged(done: Result) -> Iterator[Run]:
             verdict = verdicts.judge(run, verdicts.present(run))
         if not verdict.is_same:
             replaced = "a later run has replaced it, and " * (place != done.folder)
-            raise ConfigError(f"{replaced}{verdict} since it was trained. {_CURE}")
+            cure = _CURE_OF_DATA if "data" in verdict.parts else _CURE
+            raise ConfigError(f"{replaced}{verdict} since it was trained. {cure}")
         yield run
 
 
@@ -101,7 +103,7 @@ def require_own_data(done: Result, caller: str) -> None:
     if not is_same:
         raise ConfigError(
             f"{caller}: the data of {run.label} have changed since it was trained. "
-            f"{_CURE}."
+            f"{_CURE_OF_DATA}."
         )
 
 

@@ -17,6 +17,7 @@ optimizer: {name: sgd, learning_rate: 0.1}
 algorithms:
   - {name: decentralized, label: exact, combine: after}
   - {name: low_precision_decentralized, label: dcd-half, compressor: "randk(0.5, mask=private)"}
+  # The next entry shows a divergence, so the library warns of its compressor.
   - {name: low_precision_decentralized, label: dcd-tenth, compressor: "randk(0.1, mask=private)", may_diverge: true}
   - {name: quantized_gossip, label: naive-half, compressor: "randk(0.5, mask=private)", may_diverge: true}
   - {name: quantized_gossip, label: naive-sign, compressor: sign(l1), may_diverge: true}

@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from bagua_jax import experiments
+from bagua_jax.experiments._commands import config_runs
 from bagua_jax.experiments.cli import main
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -149,6 +150,32 @@ def test_every_kind_of_sweep_is_found_again(lab, fields):
     trained = experiments.run(path)
     found = experiments.compare(path)
     assert sorted(x.folder for x in found) == sorted(x.folder for x in trained)
+
+
+def test_a_random_sweep_has_the_draws_of_its_last_command(lab, monkeypatch):
+    monkeypatch.setattr("bagua_jax.experiments._reports.sweep._draw_figure", touch)
+    sweep = {"optimizer.learning_rate": "log(0.01, 0.1)"}
+    path = write(MEANT, algorithms=["gradient_allreduce"], sweep=sweep)
+    trained = experiments.run(path, draws=13)
+    found = config_runs.read([Path(path)], pytest.fail).runs
+    assert sorted(x.folder for x in found) == sorted(x.folder for x in trained)
+    said = []
+    config_runs.read([Path(write(MEANT, sweep=sweep))], said.append)
+    assert "13 of its 26 runs are missing" in said[0] and "--draws 13`" in said[0]
+
+
+@pytest.mark.release
+def test_runs_of_async_are_found_next_to_others(lab):
+    entries = [{"name": "local_sgd", "local_steps": 2, "label": x} for x in "ab"]
+    path = write(MEANT, algorithms=entries, steps=40, sweep=None)
+    flags = "--algorithms a --exchange islands --seconds 2 --pace 0.2 0.2".split()
+    assert lab.main("async", path, *flags)[0] == 0
+    _, err = compare(lab, path)
+    assert "1 of its 2 runs are missing: b" in err and "the config has 40" in err
+    assert lab.main("run", path, "--algorithms", "b")[0] == 0
+    rows, err = compare(lab, path)
+    assert [row.partition(",")[0] for row in rows] == ["async-islands-a", "b"]
+    assert "missing" not in err
 
 
 def test_a_frame_has_no_value_for_a_replaced_argument(lab):

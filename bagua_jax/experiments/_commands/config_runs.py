@@ -1,6 +1,9 @@
 """Read the runs that `compare` and `report` are given: folders, files and configs."""
 
+import bisect
 import dataclasses
+import functools
+import itertools
 import os
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -18,6 +21,7 @@ from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
 
 _MOST_NAMED = 8
+_Found = dict[Path, list[Finished]]  # by the folder that the config gives a run
 
 
 @dataclasses.dataclass(frozen=True)
@@ -65,19 +69,30 @@ def _of_config(
     source: str, config: ExperimentConfig, warn: Callable[[str], None]
 ) -> list[Finished]:
     """Return the finished runs of the config's sweep, or else those of `run`."""
-    name = "sweep" if config.sweep else "run"
-    wanted = _swept(source, config) if config.sweep else _single(source, config)
-    found = _finished(wanted)
-    cure = f"`bagua-jax {name} {shlex.quote(source)}`"
-    if not found and config.sweep and (found := _finished(_single(source, config))):
-        warn(
-            f"{source}: no run of its sweep has finished, so these are the runs of "
-            f"`bagua-jax run`. {cure} trains the sweep."
-        )
+    name = shlex.quote(source)
+    cure = f"`bagua-jax run {name}`"
+    if config.sweep:
+        draws, wanted = _swept(source, config)
+        flag = f" --draws {draws}" * (draws != sweep.SweepCommand.draws)
+        of_sweep = f"`bagua-jax sweep {name}{flag}`"
+        found = _finished(wanted)
+        singles = [] if found else _single(source, config)
+        if of_singles := _finished(singles):
+            warn(
+                f"{source}: no run of its sweep has finished, so these are the runs of "
+                f"`bagua-jax run`. {of_sweep} trains the sweep."
+            )
+            wanted = singles
+            found = of_singles
+        else:
+            cure = of_sweep
+    else:
         wanted = _single(source, config)
-        cure = f"`bagua-jax run {shlex.quote(source)}`"
-    if not (found or config.sweep) and (found := _asynchronous(wanted)):
-        return [*found.values()]
+        found = _finished(wanted)
+        others = [run for run in wanted if run.folder not in found]
+        if others and (stored := sorted(others[0].folder.parent.glob("async-*"))):
+            found |= _asynchronous(others, [*_read(stored)], warn)
+            cure += f" or `bagua-jax async {name}`"
     names = sweep_runs.display_names(wanted)
     missing = [names[run.folder] for run in wanted if run.folder not in found]
     if len(missing) > _MOST_NAMED + 1:
@@ -94,7 +109,7 @@ def _of_config(
             f"{source}: {len(wanted) - len(found)} of its {len(wanted)} runs are "
             f"missing: {'; '.join(missing)}. {cure} trains them."
         )
-    return [*found.values()]
+    return [result for run in wanted for result in found.get(run.folder, ())]
 
 
 def _single(source: str, config: ExperimentConfig) -> list[Run]:
@@ -102,31 +117,54 @@ def _single(source: str, config: ExperimentConfig) -> list[Run]:
         return [folders.find(catalog.written_out(x, config)) for x in config.algorithms]
 
 
-def _swept(source: str, config: ExperimentConfig) -> list[Run]:
+def _swept(source: str, config: ExperimentConfig) -> tuple[int, list[Run]]:
+    """Return the draws of a sweep, and its runs.
+
+    ``--draws`` is no field of the config, and further draws follow the default ones.
+    So the result has as many more as the current runs of the folder need.
+    """
     command = sweep.SweepCommand(source, fields.defaults("sweep", config, set()))
-    with base.in_its_precision(command):
-        return sweep.runs_of(command)
+    current = earlier.of_latest_sweeps(Path(config.output) / config.experiment)
+
+    @functools.cache
+    def runs_of(draws: int) -> list[Run]:
+        with base.in_its_precision(command):
+            return sweep.runs_of(dataclasses.replace(command, draws=draws))
+
+    def covered(draws: int) -> int:
+        runs = runs_of(min(draws, sweep.MAX_DRAWS))
+        return len(current & {run.folder.name for run in runs})
+
+    most = command.draws
+    while covered(most) < len(current) and covered(most) < covered(2 * most):
+        most *= 2
+    draws = bisect.bisect_left(range(most), covered(most), command.draws, key=covered)
+    return draws, runs_of(draws)
 
 
-def _finished(runs: Sequence[Run]) -> dict[Path, Finished]:
-    return dict(_read(run.folder for run in runs))
+def _finished(runs: Sequence[Run]) -> _Found:
+    return {run.folder: [result] for run in runs for result in _read([run.folder])}
 
 
-def _asynchronous(runs: Sequence[Run]) -> dict[Path, Finished]:
+def _asynchronous(
+    runs: Sequence[Run], stored: Sequence[Finished], warn: Callable[[str], None]
+) -> _Found:
     """Return the results of `bagua-jax async` that have the settings of these runs."""
-    stored = dict(_read(sorted(runs[0].folder.parent.glob("async-*"))))
-    return {
-        folder: found
-        for run in runs
-        for folder, found in stored.items()
-        if (found.run.label, found.run.identity) == (run.label, run.identity)
-    }
+    found: _Found = {}
+    for run, result in itertools.product(runs, stored):
+        if (result.run.label, result.run.identity) != (run.label, run.identity):
+            continue
+        found.setdefault(run.folder, []).append(result)
+        steps = result.summary.get("steps/max", run.steps)
+        if steps != run.steps:
+            warn(f"{result.folder} took {steps} steps, and the config has {run.steps}.")
+    return found
 
 
-def _read(places: Iterable[Path]) -> Iterator[tuple[Path, Finished]]:
+def _read(places: Iterable[Path]) -> Iterator[Finished]:
     for place in places:
         if os.path.exists(place / folders.SUMMARY):
             try:
-                yield place, Listed(*finished.read(place))
+                yield Listed(*finished.read(place))
             except (ConfigError, RunError) as error:
                 base.complain(f"left out: {error}", base.FAILED)

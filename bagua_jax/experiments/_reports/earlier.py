@@ -85,6 +85,15 @@ def superseded(before: Mapping[str, Any], labels: Collection[str]) -> list[str]:
     return [*dict.fromkeys([*before.get("superseded", []), *names])]
 
 
+def of_latest_sweeps(folder: Path) -> set[str]:
+    """Name an experiment's runs that the last sweep of their label had."""
+    sweep = integrity.glance(folder / "sweep.json")
+    rows = sweep.get("settings", [])
+    older = {x for row in sweep.get("earlier", []) for x in row["runs"]}
+    older -= {*superseded(sweep, {row["algorithm"] for row in rows})}
+    return older | {x for row in rows for x in row["runs"]}
+
+
 def _currency(runs: Iterable[Finished]) -> dict[Path, bool]:
     """Return by folder whether a run is current; it is left out if nothing tells."""
     by_experiment: dict[Path, list[Finished]] = {}
@@ -102,10 +111,8 @@ def _currency(runs: Iterable[Finished]) -> dict[Path, bool]:
 def _in_experiment(folder: Path, runs: Sequence[Finished]) -> dict[Path, bool]:
     files = folder / "sweep.json", folder / "results.json"
     sweep, results = map(integrity.glance, files)
-    rows = sweep.get("settings", [])
-    swept = {x for row in rows for x in row["runs"]}
+    swept = of_latest_sweeps(folder)
     of_sweeps = {x for row in sweep.get("earlier", []) for x in row["runs"]} | swept
-    swept |= of_sweeps - {*superseded(sweep, {row["algorithm"] for row in rows})}
     single = {row["folder"] for row in results.get("results", [])}
     listed = of_sweeps | {row["folder"] for row in results.get("not_compared", [])}
     listed |= single

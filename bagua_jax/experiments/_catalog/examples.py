@@ -465,6 +465,7 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
 _FOR_SHORT_RUNS: Mapping[str, Mapping[str, Any]] = {
     "signum": {"learning_rate": 1e-3},
     "distributed_lion": {"learning_rate": 1e-3},
+    "sparse_loco": {"outer_learning_rate": 0.5},
 }
 """Values that `bagua-jax list` suggests in place of the papers'; the bytes stay."""
 

@@ -3,7 +3,7 @@
 import collections
 import enum
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
 import jax.core
@@ -14,9 +14,11 @@ from numpy.typing import ArrayLike
 
 from bagua_jax._internal.arguments import require, require_within
 from bagua_jax._internal.warning import warn
-from bagua_jax.asynchrony.events import Event
 from bagua_jax.topologies import Topology
 from bagua_jax.virtual.simulation import Local, Trained
+
+if TYPE_CHECKING:  # a run on a clock would import all of that package
+    from bagua_jax.asynchrony.events import Event
 
 __all__ = ["Exchanges", "Kind", "pairs", "recorded", "rounds", "simulate_replicas"]
 
@@ -172,7 +174,7 @@ def pairs(
     return _interleave_events(trip, exchanges)
 
 
-def recorded(events: Mapping[int, Sequence[Event]]) -> Exchanges:
+def recorded(events: Mapping[int, Sequence["Event"]]) -> Exchanges:
     """Replay a run of ``bagua-jax async`` in virtual time, from its events.
 
     Each worker's steps, snapshots and corrections keep their order, so the replay has
@@ -224,7 +226,7 @@ def recorded(events: Mapping[int, Sequence[Event]]) -> Exchanges:
 
 
 def _worker_rows(
-    worker: int, events: Sequence[Event], begun: float, number: Mapping[int, int]
+    worker: int, events: Sequence["Event"], begun: float, number: Mapping[int, int]
 ) -> Iterator[_EventRow]:
     """Return the events of a worker, with steps spread evenly between exchanges."""
     now, steps = 0.0, 0

@@ -84,14 +84,15 @@ def test_a_command_without_flags_equals_one_that_repeats_a_default(command):
 
 
 @pytest.mark.release
-def test_training_starts_without_the_imports_of_the_report(tmp_path):
+@pytest.mark.parametrize("name", ["digits", "stragglers"])
+def test_training_starts_without_the_imports_of_the_report(tmp_path, name):
     code = (
         "import sys\n"
         "from bagua_jax.experiments import cli\n"
         "from bagua_jax.experiments.runs import train\n"
-        "slow = {'scipy', 'matplotlib', 'sklearn', 'flax'}\n"
+        "slow = {'scipy', 'matplotlib', 'sklearn', 'flax', 'bagua_jax.asynchrony'}\n"
         "train.execute = lambda *_, **__: sys.exit(print(slow & set(sys.modules)))\n"
-        "cli.main(['run', 'digits'])\n"
+        f"cli.main(['run', '{name}'])\n"
     )
     assert python("-c", code, cwd=tmp_path).stdout.splitlines()[-1] == "set()"
 

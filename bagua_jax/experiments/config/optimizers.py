@@ -263,12 +263,17 @@ def rate(value: Rate, steps: int, where: str) -> float | optax.Schedule:
             f"{steps:,}. Use more steps, or a shorter warm-up, such as "
             f"warmup_steps={steps // 10}."
         )
+    always_ends = factory in (cosine, linear, _step_decay)
+
+    def at_start() -> jax.Array:
+        return jnp.asarray(made(jnp.zeros([], jnp.int32)), jnp.float32)
+
     try:
         made = _made_schedule(factory, given, supplied)
-        first = jnp.asarray(made(jnp.zeros([], jnp.int32)), jnp.float32)
+        # Computing it would compile each of its operations.
+        first = jax.eval_shape(at_start) if always_ends else at_start()
     except Exception as error:
         raise names.refusal(where, error) from error
-    always_ends = factory in (cosine, linear, _step_decay)
     if not (always_ends or isinstance(first, Tracer)):
         _schedule_ends.warn_if_unfinished(made, steps, f"{where}: {name}")
     if jax.config.values["jax_enable_x64"]:  # an int32 count gives a float32 rate

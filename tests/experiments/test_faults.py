@@ -178,6 +178,21 @@ def test_a_replica_that_drifts_is_named():
         loop._require_equal_replicas(5, made(state), state)
 
 
+@pytest.mark.parametrize("dtype", ["bfloat16", "bool", "key"])
+@pytest.mark.parametrize("count", [2, 4])  # on the host, and in a program
+def test_checksums_tell_the_device_with_another_number(count, dtype, devices):
+    workers = Workers.devices(count, devices=devices[:2])
+    shape, stored = ((2,), np.uint32) if dtype == "key" else ((), jnp.dtype(dtype))
+    copies = [jax.device_put(np.full(shape, k, stored), devices[k]) for k in (0, 1)]
+    sharding = NamedSharding(workers.mesh, P())
+    leaf = jax.make_array_from_single_device_arrays(shape, sharding, copies)
+    leaf = jax.random.wrap_key_data(leaf) if dtype == "key" else leaf
+    check = program.replica_checksums(workers, [P(), P()])
+    first, second = np.array(check([leaf, np.float32(1)])).reshape(2, -1)
+    assert len({*first}) == len({*second}) == 1 and first[0] != second[0]
+    assert len({*np.asarray(check([jnp.ones(3), jnp.ones(())]))}) == 1  # single copies
+
+
 def test_replicas_are_compared_at_the_configured_interval(lab, monkeypatch):
     seen = []
     monkeypatch.setattr(loop, "_require_equal_replicas", lambda s, *_: seen.append(s))

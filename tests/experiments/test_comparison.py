@@ -121,6 +121,14 @@ def test_an_earlier_run_with_the_same_label_but_other_arguments_is_left_out(lab)
         assert left["because"] == "algorithm.local_steps 2, now 3"
 
 
+def test_the_edit_of_an_entrys_own_optimizer_is_named(lab):
+    for rate in 0.02, 0.03:
+        entry = {"name": "gradient_allreduce", "optimizer": f"sgd({rate})"}
+        lab.run(**MORE | {"algorithms": [entry]})
+    (left,) = results(lab)["left_out"]
+    assert left["because"] == "optimizer.learning_rate 0.02, now 0.03"
+
+
 @pytest.mark.release
 def test_only_one_of_two_unlisted_runs_with_the_same_label_is_compared(lab):
     for period in (2, 3):

@@ -260,7 +260,9 @@ class Model:
         Rounds end at multiples of the period, or with its only average if the warm-up
         has moved that.
         """
-        _, warmup, period, is_random, _ = self.timing
+        warmup = self.timing.warmup
+        period = self.timing.period
+        is_random = self.timing.random_round
         assert period
         aligned = -(-warmup // period) * period
         if is_random or not warmup or period == 1:

@@ -166,7 +166,9 @@ def test_without_noise_the_theory_is_the_run(name, train):
 @pytest.mark.parametrize("name", OPTIONS)
 def test_with_minibatches_the_theory_is_the_mean_of_the_runs(name, train):
     entry = {"name": name, **OPTIONS[name]}
-    assert_within_error(train(entry, batch_size=2, sweep={"seed": range(48)}))
+    # Their consensus is so skewed that 48 seeds show half of its spread.
+    count = 384 if name in ("decentralized", "gradient_tracking") else 48
+    assert_within_error(train(entry, batch_size=2, sweep={"seed": range(count)}))
 
 
 @pytest.mark.release

@@ -79,7 +79,6 @@ def test_a_child_run_starts_from_the_mean_of_per_worker_parameters(lab, devices)
     assert first["consensus/distance_sq"] == 0
 
 
-@pytest.mark.release
 def test_an_interrupted_child_resumes_from_its_own_checkpoint(lab, parent):
     flags = ("--algorithms", "bytegrad", "--resume-from", str(parent))
     changes = {"workers": 2, "steps": 10, **TASK}

@@ -263,7 +263,6 @@ CURVE = """Step;train_loss;val_excess_loss;seconds
 """
 
 
-@pytest.mark.release
 def test_curves_of_other_programs_are_compared_with_ours(lab):
     lab.run(where="simulate", algorithms=["bytegrad"])
     (lab.root / "torch.csv").write_text(CURVE)

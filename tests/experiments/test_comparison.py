@@ -129,7 +129,6 @@ def test_the_edit_of_an_entrys_own_optimizer_is_named(lab):
     assert left["because"] == "optimizer.learning_rate 0.02, now 0.03"
 
 
-@pytest.mark.release
 def test_only_one_of_two_unlisted_runs_with_the_same_label_is_compared(lab):
     for period in (2, 3):
         own = f"[{{name: async_model_average, local_steps: {period}, label: mine}}]"

@@ -255,7 +255,6 @@ def test_a_baseline_in_rounds_is_plain_sgd(tmp_path):
     ]
 
 
-@pytest.mark.release
 def test_data_that_cannot_be_pooled_cause_a_note(tmp_path, capsys):
     both = [SGD, {"name": SGD, "label": "single", "workers": 1}]
     fields = fields_of(SGD, task="quadratic", algorithms=both, output=str(tmp_path))

@@ -108,7 +108,7 @@ def models(lines):
     return [[x[f"eval/x{i}"] for i in range(4)] for x in lines]
 
 
-@pytest.mark.release_except("fedpaq-None", "mimelite-2")
+@pytest.mark.release_except("mimelite-2")
 @pytest.mark.parametrize("epochs", [2, None])
 @pytest.mark.parametrize("name", LINKS)
 def test_a_published_method_equals_numpy(lab, plain, name, epochs):

@@ -70,6 +70,7 @@ def after_two_steps(rate, target=2):
     return pytest.approx(target * (1 - (1 - rate) ** 2), rel=1e-5)
 
 
+@pytest.mark.release
 def test_a_restart_trains_nothing_and_an_edit_only_its_method(tmp_path):
     first, _ = kernel(tmp_path, TASK, METHOD, SWEEPS)
     edit = METHOD.replace("1.0", "2.0")
@@ -82,6 +83,7 @@ def test_a_restart_trains_nothing_and_an_edit_only_its_method(tmp_path):
     assert "warning" not in text.lower()
 
 
+@pytest.mark.release
 def test_autoreload_keeps_a_method_usable_and_stores_no_old_result(tmp_path):
     (tmp_path / "lib.py").write_text(TASK + METHOD)
     train = "train(task=lib.task, algorithms=[lib.mine])"

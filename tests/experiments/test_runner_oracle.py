@@ -132,17 +132,7 @@ def written(c, plain):
     }
 
 
-@pytest.mark.release_except(
-    "FedSGD0",
-    "FedAvg0",
-    "SCAFFOLD0",
-    "FedProx0",
-    "FedAdam0",
-    "FedAvgM top-k0",
-    "FedSGD1",
-    "FedAvg4",
-    "FedSGD4",
-)
+@pytest.mark.release_except("FedAvg0", "FedProx0", "FedSGD1", "FedAvg4", "FedSGD4")
 @pytest.mark.parametrize("options", CONFIGS, ids=lambda c: c["algorithm"])
 def test_a_config_equals_the_plain_trainer(lab, plain, monkeypatch, options):
     compare(lab, plain, monkeypatch, options)

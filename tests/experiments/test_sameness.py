@@ -266,7 +266,7 @@ class NotebookMachine(Machine):
         self.history = self.history[-1:]
 
 
-@pytest.mark.release_except("0-upgrade")
+@pytest.mark.release
 @pytest.mark.parametrize("last", ["cell", "upgrade"])
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(x, marks=pytest.mark.release) for x in range(1, 3))]

@@ -92,6 +92,7 @@ def test_another_start_trains_again_with_the_same_evaluation(tmp_path, monkeypat
     assert evaluation.compile_judge.cache_info().misses == compiled
 
 
+@pytest.mark.release_except("run")
 @pytest.mark.parametrize("command", ["run", "sweep"])
 def test_only_a_change_draws_again(tmp_path, monkeypatch, command):
     figures_drawn = []

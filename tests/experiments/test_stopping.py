@@ -211,6 +211,7 @@ def command(lab, words: str, strike: str = "", status: int = 0, **fields) -> str
     return done.stdout
 
 
+@pytest.mark.release_except("elastic")
 @pytest.mark.parametrize(
     "launch", [f"launch -n 2 {PATIENT}", ELASTIC], ids=["fixed", "elastic"]
 )

@@ -310,7 +310,7 @@ def test_a_restart_with_jobs_in_flight_is_bit_exact(train, lab, monkeypatch, nam
     assert lab.state(run.label) == lab.state(run.label, "whole")
 
 
-@pytest.mark.release_except("constant")
+@pytest.mark.release
 @pytest.mark.parametrize("rate", ["constant", "schedule"])
 def test_seeds_and_rates_share_a_compiled_step(train, monkeypatch, rate):
     compiled = mock.Mock(wraps=sharing.compile_once)

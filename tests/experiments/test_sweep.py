@@ -112,7 +112,6 @@ def test_a_sweep_finishes_even_if_all_swept_values_diverge(lab):
     assert (status, err) == (0, "") and "qadam " in out and "diverged" in out
 
 
-@pytest.mark.release
 def test_a_sweep_can_be_submitted_as_a_job_array(lab, monkeypatch):
     seen = lab.root / "seen"
     program = lab.root / "sbatch"

@@ -136,6 +136,7 @@ def verses():
     return task, task.data(0, 8)
 
 
+@pytest.mark.release
 def test_the_loss_on_verses_ignores_padding(verses):
     task, data = verses
     assert len(data.lengths) == len(data.labels) == len(data.train["text"])

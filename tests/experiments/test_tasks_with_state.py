@@ -120,6 +120,7 @@ def test_data_that_need_another_experiment_are_made_once(start):
     assert len(teachers) == 1
 
 
+@pytest.mark.release
 def test_a_task_outlives_an_earlier_one_with_the_same_bound_method(start):
     study = start()
 

@@ -56,6 +56,7 @@ class Normed(nn.Module):
         return nn.Dense(1)(x)
 
 
+@pytest.mark.release_except("algorithms-optimizer-where", "participation0")
 @pytest.mark.parametrize(
     "fields",
     [

@@ -254,7 +254,6 @@ def test_estimates_have_honest_errors(name, quick):
     assert_simulated(make, ridge_problem(), errors)
 
 
-@pytest.mark.release
 def test_controls_that_cancel_in_the_mean_still_change_the_noise(quick):
     data = FEATURES[[0] * N], 3 * LABELS  # all workers have one Hessian
     problem = theory.from_loss(ridge, START, data, 1)

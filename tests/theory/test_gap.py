@@ -206,6 +206,7 @@ def test_the_code_of_gossip_has_its_rate_from_equal_starts(scale):
     assert found.floor == pytest.approx(0)
 
 
+@pytest.mark.release
 def test_the_rate_0_leaves_the_closed_form_of_other_rates():
     problem = theory.quadratic(8, [1.0], zeta=1.0, sigma=1.0)
     both, one = (

@@ -172,6 +172,7 @@ def test_omega_covers_the_exact_value_of_sampled_clients(n, m, local_steps, rate
     assert 0.1 < exact / cohort_bound(n, m, **run) <= 1
 
 
+@pytest.mark.release
 def test_omega_covers_a_config_with_sampled_clients(tmp_path):
     centres = np.repeat([-1.0, 1.0], 4)[:, None]
     problem = theory.from_loss(lambda x, c: ((x - c) ** 2).mean() / 2, 1.0, centres)
@@ -221,7 +222,7 @@ def drawn_method(rng, n):
     return make
 
 
-@pytest.mark.release_except("0")
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(12))
 def test_drawn_linear_methods_stay_below_their_bounds(seed):
     rng = np.random.default_rng(seed)

@@ -332,7 +332,6 @@ def test_proxskip_has_the_rate_of_its_worst_quadratic():
     assert "coins" in found.assumptions
 
 
-@pytest.mark.release
 def test_marina_has_the_rate_of_gradient_descent_at_the_step_of_its_theorem():
     found = prove("marina", 0.44, 100, 0.01, omega=9, probability=0.1, params=VECTOR)
     assert_tight(found.rate, (1 - 0.0044) ** 2)

@@ -339,7 +339,10 @@ def interrupter(run):
 
 
 @for_each(matching("^warm-up$|^recorded.*(first 2|sampled)|epochs, sampled|^averaging"))
-def test_a_pause_is_free(seen, kind, monkeypatch):
+def test_a_pause_is_free(seen, kind, monkeypatch, request):
+    # A job in the background of a script inherits an ignored Ctrl-C.
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, before))
     monkeypatch.setattr(stopping, "in_force", None)
     config = reading.config_of(kind | {"track": interrupter})
     interrupts[:] = [2]

@@ -51,6 +51,7 @@ PARTS = "newest install lint install-cluster test-cluster test-gpu test test-ci"
 PARTS += ["test-oldest"]
 
 
+@pytest.mark.release_except("none", "lint", "test-ci", "test-oldest")
 @pytest.mark.parametrize("failing", ["none", *PARTS])
 def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
     tmp_path: Path, failing: str

@@ -327,6 +327,7 @@ class TestEveryAlgorithm:
         assert "vmap" in str(e.value)
         assert str(e.value).startswith(row.algorithm)
 
+    @pytest.mark.release_except("bytegrad", "decentralized", "diloco-*", "signum-*")
     def test_three_axis_names_are_refused(self, row):
         tx = row.make(("a", "b", "c"))
         x = jnp.ones((1, 1, 1, 3))

@@ -37,6 +37,9 @@ def shipped_runs(name):
     return catalog.resolve(loaded)
 
 
+@pytest.mark.release_except(
+    "demo", "digits", "fed*", "paper", "quadratic", "stragglers"
+)
 @pytest.mark.parametrize("name", SHIPPED)
 def test_shipped_configs_resolve_and_have_a_header(name):
     path = config.shipped()[name]

@@ -109,6 +109,7 @@ def session(lab, plain, monkeypatch):
     return Session(monkeypatch)
 
 
+@pytest.mark.release_except("y-data")
 @pytest.mark.quick
 @pytest.mark.parametrize(("setting", "part"), [("target", "task"), ("y", "data")])
 def test_a_setting_repeats_the_run_and_its_undoing_does_not(

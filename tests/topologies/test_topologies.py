@@ -531,6 +531,9 @@ def test_steps_to_matches_brute_force_matrix_products(row):
         assert len(left) <= 1  # A path of 17 workers needs more than 1000 steps.
 
 
+@pytest.mark.release_except(
+    "ring", "shift_one", "star", "random_matching", "from_matrix-rows"
+)
 @every_row
 def test_every_topology_passes_check_topology(row, devices):
     """Run the public check_topology, which covers simulation and devices."""

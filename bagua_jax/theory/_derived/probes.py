@@ -76,6 +76,8 @@ class Prober:
         times: np.ndarray,
         keys: np.ndarray = REAL,
         clocks: np.ndarray | None = None,
+        *,
+        is_test: bool = False,
     ) -> Record:
         """Run one step for each time.
 
@@ -85,6 +87,9 @@ class Prober:
             keys: [2] or [T, 2], as for :class:`Step`.
             clocks: [K, entries] to set before the first K steps; by default, and after
                 these, the clock runs.
+            is_test: only linearity matters. A run that passes then ignores further
+                data in leaves that have some. A random mask reveals a few such entries
+                in each of hundreds of runs.
 
         Raises:
             NotLinearError: if a step is not linear.
@@ -96,6 +101,7 @@ class Prober:
         keys = np.broadcast_to(keys, (count, 2))
         clocks = np.zeros((0, (~known).sum())) if clocks is None else clocks
         carry, records = (first, known), []
+        has_passed = True
         for begin in range(0, count, chunk):
             at = np.minimum(np.arange(begin, begin + chunk), count - 1)
             is_set, new = at < len(clocks), np.zeros((chunk, len(first)))
@@ -109,11 +115,21 @@ class Prober:
             # Data that is still taken for a constant adds rounding errors of its size.
             if np.array_equal(carry[1], known):
                 self._require_linear(times[begin:], faults, known)
+            has_passed &= bool((faults[:, 0] <= 1).all())
             records.append((prints, vectors[:, ~known]))
-        self.is_data = np.asarray(carry[1])
-        if (self.is_data != known).any():
+        is_data = np.asarray(carry[1])
+        is_enough = is_test and has_passed and self._is_in_known_leaves(is_data)
+        if (is_data != known).any() and not is_enough:
+            self.is_data = is_data
             raise MoreDataError
         return Record(*map(np.concatenate, zip(*records, strict=True)))
+
+    def _is_in_known_leaves(self, is_data: np.ndarray) -> bool:
+        """Return whether these entries are floats, in leaves that have known data."""
+        leaves, known = (
+            self.step.leaves_of(np.flatnonzero(x)) for x in (is_data, self.is_data)
+        )
+        return bool(self.step.is_float[is_data].all() and np.isin(leaves, known).all())
 
     def _require_linear(
         self, times: np.ndarray, faults: np.ndarray, is_data: np.ndarray

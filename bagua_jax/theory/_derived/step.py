@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import eval_jaxpr
+from numpy.typing import ArrayLike
 
 from bagua_jax._internal import structures
 from bagua_jax._internal.extra_args import extra_args
@@ -206,9 +207,13 @@ class Step:
 
         return _ravel(draws.with_keys(self._body, args, change))
 
+    def leaves_of(self, entries: ArrayLike) -> np.ndarray:
+        """Return the number of the leaf of each entry."""
+        return np.searchsorted(self._ends, entries, side="right")
+
     def name_of(self, entry: int) -> str:
         """Name the leaf of an entry of the result."""
-        i = self._live[np.searchsorted(self._ends, entry, side="right")]
+        i = self._live[self.leaves_of(entry)]
         return f"state{self._names[i]}" if i else "the update"
 
     def whole_numbers(self, compared: bool = False) -> list[int]:

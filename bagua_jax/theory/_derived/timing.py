@@ -96,9 +96,10 @@ def visit(prober: Prober, rate: float, times: list[int]) -> None:
     later = np.array([t for t in times if t >= 4], int)
     while True:
         with contextlib.suppress(probes.MoreDataError):
-            record = prober.run(rate, np.arange(4))
+            record = prober.run(rate, np.arange(4), is_test=True)
             if len(later):
-                prober.run(rate, later, clocks=_clocks_at(record.clocks, 1, later))
+                clocks = _clocks_at(record.clocks, 1, later)
+                prober.run(rate, later, clocks=clocks, is_test=True)
             return
 
 

@@ -1,6 +1,7 @@
 """Closed forms at the learning rate 0, where gossip is average consensus.
 
 The mean model is then conserved, which the usual closed form takes for instability.
+That is the right verdict only in a scan of learning rates.
 """
 
 import bisect
@@ -102,3 +103,24 @@ class _Compressed(Case):
         if mean + consensus <= target:
             return 0
         return self._differences.steps_to(target - mean) if mean < target else math.inf
+
+
+class InScan(Case):
+    """The rate 0 among other rates. The model does not converge to the optimum."""
+
+    @property
+    def rate(self) -> float:
+        """1, unless the workers' differences grow."""
+        return max(super().rate, 1.0)
+
+    def floor(self) -> tuple[float, ...]:
+        """Return infinite limits, as for every rate that does not converge."""
+        return (math.inf,) * 4
+
+    def steps_to(self, target: float) -> float:
+        """Return the steps until mixing alone reaches the target."""
+        _, (mean, *_) = next(self.path())
+        if target < mean:  # a search would see rounding errors move the mean
+            return math.inf
+        case = Case(*self)
+        return (of(case) or case).steps_to(target)

@@ -853,11 +853,12 @@ def slowmo(
     :math:`s = 1 - (1 - \gamma h)^H` is the fraction of the error that H local steps
     remove.
     """
+    unit = learning_rate or 1.0  # of the velocity; it cancels in the model
 
     def period(ops, anchor, velocity):
         x = ops.mean(ops.descend(anchor, local_steps))
-        velocity = outer_momentum * velocity + (anchor - x) / learning_rate
-        return anchor - outer_learning_rate * learning_rate * velocity, velocity
+        velocity = outer_momentum * velocity + (anchor - x) / unit
+        return anchor - outer_learning_rate * unit * velocity, velocity
 
     return _linearize(period, (1, 0), n, curvature, learning_rate, steps=local_steps)
 

@@ -184,9 +184,11 @@ def predict(
         options: arguments of the algorithm's factory, or keywords for ``make``. For a
             name, ``axis_name`` is ignored, and a compressor may be text, such as
             ``"randk(0.5)"``.
-        learning_rate: gamma >= 0; a number or an array. With 0, gossip is average
-            consensus: ``rate`` is that of the workers' differences, and the floor
-            includes the distance of their mean start from the optimum.
+        learning_rate: gamma >= 0; a number or an array. With the single number 0,
+            gossip is average consensus: ``rate`` is that of the workers' differences,
+            and the floor includes the distance of their mean start from the optimum.
+            In an array, 0 is a rate that never converges: ``rate`` is at least 1, and
+            the floor is infinite.
         momentum: heavy-ball momentum beta of the SGD that a name is chained with; a
             number, or an array that broadcasts against the learning rates.
         start: x_0; a number, [d], or [n, d] with a row for each worker. For a problem
@@ -238,14 +240,18 @@ def predict(
         if target is not None:
             _require_quadratic(problem, "target=")
         found = {}
+        is_scan = np.ndim(learning_rate) > 0
         for beta, rates in _by_momentum(pairs).items():
             cases = _cases(algorithm, problem, options, rates, beta, start)
 
             def read(rates, largest=None, beta=beta):
                 code = _code(_arguments.maker(algorithm, options, beta), problem, start)
-                return _derived.predictions(code, rates, target, largest)
+                return _derived.predictions(code, rates, target, largest, is_scan)
 
-            each = read(rates) if cases is None else _closed(cases, rates, target, read)
+            if cases is None:
+                each = read(rates)
+            else:
+                each = _closed(cases, rates, target, read, is_scan)
             found |= {(rate, beta): one for rate, one in zip(rates, each, strict=True)}
     if isinstance(problem, LossProblem) and problem._expansion.miss:
         warn(
@@ -275,12 +281,14 @@ def _closed(
     rates: list[float],
     target: float | None,
     read: Callable[..., list[_derived.Found]],
+    is_scan: bool,
 ) -> list[Any]:
     """Return the results of closed forms, or ``read`` the code where they have none."""
     largest = cases[0].largest_learning_rate()
     found = []
+    at_zero = _consensus.InScan._make if is_scan else _consensus.of
     for rate, case in zip(rates, cases, strict=True):
-        if case := case if rate else _consensus.of(case):
+        if case := case if rate else at_zero(case):
             found.append((_values(case, largest, target), None))
         else:
             found += read([rate], largest)

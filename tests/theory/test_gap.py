@@ -12,7 +12,7 @@ import pytest
 from bagua_jax import compressors, theory
 from bagua_jax._internal.text import slow_loops
 from bagua_jax.algorithms import decentralized
-from bagua_jax.theory._derived import model, timing
+from bagua_jax.theory._derived import model, probes, timing
 
 RNG = np.random.default_rng(0)
 N, RATE = 4, 0.2
@@ -213,8 +213,77 @@ def test_the_rate_0_leaves_the_closed_form_of_other_rates():
         theory.predict("gradient_tracking", problem, learning_rate=rates)
         for rates in ([0, 0.1], 0.1)
     )
-    assert both.rate[0] == pytest.approx(second_eigenvalue(8) ** 2)
+    assert both.rate[0] == pytest.approx(1)
     assert [field[1] for field in both[:5]] == [*one[:5]]
+
+
+def gossip(learning_rate):
+    return optax.chain(
+        optax.sgd(learning_rate, 0.5), decentralized(axis_name="workers")
+    )
+
+
+CHOCO = {"compressor": "randk(0.5, scaled=False)", "consensus_step_size": 0.3}
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("method", "options"),
+    [
+        ("gradient_allreduce", {}),
+        ("decentralized", {"momentum": 0.5}),
+        ("gradient_tracking", {}),
+        ("fedavg", {"local_steps": 2}),
+        ("choco_sgd", CHOCO),
+        pytest.param(gossip, {}, marks=pytest.mark.release),
+    ],
+)
+def test_the_rate_0_never_wins_a_scan(method, options):
+    problem = theory.quadratic(N, [0.5, 1.0], zeta=1.0, sigma=1.0)
+    given = {"learning_rate": [0, 0.1], "start": 0.6, "target": 0.5}
+    found = theory.predict(method, problem, **options, **given)
+    assert found.rate[0] == pytest.approx(1) and found.rate[1] < 0.99
+    for never, later in found.floor, found.gap, found.steps_to_target:
+        assert never == np.inf > later
+
+
+def test_in_a_scan_the_rate_0_reaches_a_target_by_mixing():
+    given = {"start": [[3.0], [0.0], [0.0], [-3.0]], "target": 1e-3}
+    alone, scan = (
+        theory.predict("decentralized", theory.quadratic(N, [1.0]), **given, **rates)
+        for rates in ({"learning_rate": 0}, {"learning_rate": [0]})
+    )
+    assert alone.steps_to_target == scan.steps_to_target[0] == 4  # 4.5 / 9^4
+    assert (alone.floor, scan.floor[0]) == pytest.approx((0, np.inf))
+
+
+@pytest.mark.release
+def test_a_scanned_0_that_still_trains_has_its_own_numbers():
+    problem = theory.quadratic(N, [1.0], zeta=1.0, sigma=1.0)
+    found = theory.predict(lambda x: gossip(x + 0.1), problem, learning_rate=[0, 0.1])
+    due = theory.predict(
+        "decentralized", problem, learning_rate=[0.1, 0.2], momentum=0.5
+    )
+    np.testing.assert_allclose(found[:3], due[:3], 1e-6)
+
+
+@pytest.mark.release
+@pytest.mark.filterwarnings("ignore:.*within a million further steps")
+def test_random_masks_need_few_runs_to_test_a_large_model(monkeypatch):
+    sizes = []
+    run = probes.Prober.run
+
+    def counted(self, *args, **keywords):
+        sizes.append(self.step.size)
+        return run(self, *args, **keywords)
+
+    monkeypatch.setattr(probes.Prober, "run", counted)
+    given = {"learning_rate": 0, "start": TARGETS, **CHOCO}
+    problem = theory.quadratic(N, [1.0, 1.0])
+    found = theory.predict("choco_sgd", problem, momentum=0.9, **given)
+    due = theory.predict("choco_sgd", problem, **given)
+    assert found.rate == pytest.approx(due.rate, abs=4 * found.standard_error.rate)
+    assert 0 < sum(size > 4096 for size in sizes) < 10
 
 
 def test_a_mean_gradient_keeps_the_differences_of_unequal_starts():

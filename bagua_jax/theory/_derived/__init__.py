@@ -40,17 +40,19 @@ def predictions(
     rates: Sequence[float],
     target: float | None,
     known_limit: float | None = None,
+    is_scan: bool = False,
 ) -> list[Found]:
     """Return a ``Prediction``'s first six fields, gap and gradient, for each rate.
 
-    A ``known_limit`` saves the search for the largest learning rate.
+    A ``known_limit`` saves the search for the largest learning rate. In a scan, the
+    rate 0 does not stand for average consensus.
     """
     if doubt := conditioning.doubt(code, rates):  # first, as it may explain a refusal
         warn(f"predict: {doubt}")
     found = {}
     with reading("predict") as notes:
         for rate in sorted(set(rates), reverse=True):
-            found[rate] = code.at(rate, lambda model: _limit(model, target, notes))
+            found[rate] = code.at(rate, lambda x: _limit(x, target, notes, is_scan))
         is_random = any(errors is not None for _, errors, _ in found.values())
         try:
             if known_limit is None:
@@ -185,11 +187,13 @@ def estimate(model: Model, energies: np.ndarray) -> Found:
 
 
 def _limit(
-    model: Model, target: float | None, notes: set[str]
+    model: Model, target: float | None, notes: set[str], is_scan: bool
 ) -> tuple[np.ndarray, np.ndarray | None, range]:
     """Return rate, floor, consensus, steps, gap, gradient; errors; some rounds."""
     _note_draws(model, notes)
-    _judge_rounding(model, notes)
+    is_stalled = is_scan and not model.rate and not model.learns
+    if not is_stalled:
+        _judge_rounding(model, notes)
     period = model.timing.period or 1
     rate, floors = model.factors.max(1) ** (1 / period), model.floors()
     totals = floors[:, :2].sum(1)
@@ -202,6 +206,10 @@ def _limit(
                 "and the state is too large to search further, so steps_to_target is "
                 "NaN. If the floor is lower, estimate it from the rate."
             )
+    if is_stalled:
+        rate = np.maximum(rate, 1.0)
+        floors = np.full_like(floors, math.inf)
+        totals = np.full_like(totals, math.inf)
     (mean, consensus, *of_loss), _ = estimate(model, floors)
     variants = np.column_stack([rate, totals, floors[:, 1], steps, floors[:, 2:]])
     count = -(-16384 // period) if model.timing.random_round else 1

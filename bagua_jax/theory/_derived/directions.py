@@ -42,6 +42,14 @@ def that_matter(
     return left, (scale[:, None] * basis)[labels]
 
 
+def reaches(matrices: np.ndarray, reach: np.ndarray, params: int) -> bool:
+    """Return whether gradients ever move a parameter; see :func:`that_matter`."""
+    if not (np.isfinite(matrices).all() and np.isfinite(reach).all()):
+        return False
+    _, basis = _span(matrices, reach)
+    return bool((abs(basis[:params]) > _FAINT).any())
+
+
 def _originals(
     matrices: np.ndarray, reach: np.ndarray, starts: np.ndarray
 ) -> np.ndarray:

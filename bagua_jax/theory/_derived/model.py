@@ -10,7 +10,7 @@ import numpy as np
 
 from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax.theory._by_name import AXIS
-from bagua_jax.theory._derived import matrices, minibatches, rounds, timing
+from bagua_jax.theory._derived import directions, matrices, minibatches, rounds, timing
 from bagua_jax.theory._derived.matrices import (
     BATCHES,
     Closed,
@@ -363,13 +363,24 @@ class Model:
             yield t, states, [variants[0].matrices[0] for variants in each]
 
     @functools.cached_property
+    def learns(self) -> bool:
+        """Whether gradients move the parameters.
+
+        At the rate 0 they may only move a state, such as a momentum.
+        """
+        repeated = [first for first, *_ in self._repeated]
+        if self.rate:
+            return any(x.reach.any() for x in repeated)
+        params = self._prober.step.params // len(self.reader.entries)
+        return any(directions.reaches(x.matrices, x.reach, params) for x in repeated)
+
+    @functools.cached_property
     def limits(self) -> list[list[Limit]]:
         """The variants of the recursion after the warm-up, for each block."""
         step = self._prober.step
         count = step.shape[0] // len(self.reader.entries)  # dimensions of a block
         # Without gradients, only the differences between workers can move.
-        has_gradients = self.rate and any(x.reach.any() for x, *_ in self._repeated)
-        distinct = 1 if has_gradients else step.n
+        distinct = 1 if self.learns else step.n
         rng = np.random.default_rng(0)
         models = rng.standard_normal((count, distinct, *step.shape))
         starts = models.repeat(step.n // distinct, 1)

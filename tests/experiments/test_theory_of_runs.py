@@ -13,6 +13,7 @@ from bagua_jax import experiments, theory
 from bagua_jax.algorithms import REGISTRY, gradients, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.experiments import tasks
+from bagua_jax.experiments._reports import theory_lines
 from bagua_jax.experiments.config import Conditions, ConfigError
 from bagua_jax.experiments.runs import _as_trained, _theory
 from bagua_jax.theory import _names
@@ -422,3 +423,65 @@ def test_panels_of_problems_have_lines_and_plain_names(train):
     legend = {"__objects__:LossProblem": "near", "problem 2": "far"}
     figure = experiments.compare(runs, panel="steps/task", legend=legend).figure
     assert [x.get_title() for x in figure.axes] == ["near", "far"]
+
+
+# --- rare events ---
+
+STEPS = np.arange(0, 201, 20)
+FALLING = 0.01 + 0.9**STEPS
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("line", "runs", "least", "step"),
+    [
+        (1.2**STEPS, FALLING, 0, 200),
+        (np.where(STEPS < 200, FALLING, np.inf), FALLING, 0, 200),
+        (np.where(STEPS == 40, 1e9, FALLING), FALLING, 0, 40),
+        (0.99**STEPS, 0.9**STEPS, 0, 200),
+        (1.2**STEPS - 5, FALLING - 5, -5, 200),
+        (FALLING, FALLING, 0, None),
+        (1.2**STEPS, 0.1 * 1.2**STEPS, 0, None),
+        (FALLING, np.where(STEPS == 100, 1e-9, FALLING), 0, None),
+        (0.1**STEPS, 1.0 * (STEPS == 0), 0, None),
+        (0.99**STEPS + 5, 0.9**STEPS + 5, 5, None),
+    ],
+    ids="grows overflows returns falls negative equal diverges lucky 0 offset".split(),
+)
+def test_only_a_line_far_above_its_seeds_has_rare_events(line, runs, least, step):
+    rare = theory_lines._rare_events(STEPS, line, np.tile(runs, (3, 1)), least, 0)
+    assert (rare and rare.step) == step
+
+
+def test_a_far_line_is_explained_and_leaves_the_runs_readable(train, capsys):
+    rng = np.random.default_rng(0)
+    a = rng.normal(size=(2, 50, 2))
+    data = a, a.sum(-1) + 0.1 * rng.normal(size=(2, 50))
+    problem = theory.from_loss(loss, {"w": np.zeros(2)}, data, batch_size=1)
+    sweep = {"optimizer.learning_rate": [0.3, 1.03], "seed": [0, 1, 2]}
+    runs = train(task=problem, steps=200, eval_every=20, sweep=sweep)
+    capsys.readouterr()
+    options = {"theory": True, "metric": "gap"}
+    near, far = experiments.compare(
+        runs, panel="steps/learning_rate", **options
+    ).figure.axes
+    said = capsys.readouterr().out
+    assert (
+        "runs of gradient_allreduce, rate 1.03 (" in said and "rate 0.3 (" not in said
+    )
+    assert "rare" in far.get_title("right") and not near.get_title("right")
+    assert runs[-1].theory()[-1]["eval/gap"] > 1e15 and far.get_ylim()[1] < 1e4
+    (triangle,) = (x for x in far.get_lines() if x.get_marker() == "^")
+    path = theory.trajectory(
+        "gradient_allreduce", problem, learning_rate=1.03, steps=200
+    )
+    step, height = triangle.get_xydata()[0]
+    assert step == pytest.approx(np.argmax(path.gap > height), abs=1)
+
+
+@pytest.mark.release
+def test_a_consensus_of_rounding_errors_has_no_rare_events(train, capsys):
+    problem = theory.from_loss(loss, {"w": np.zeros(4)}, (A, Y), batch_size=1)
+    runs = train("local_sgd(local_steps=3)", task=problem, eval_every=3, steps=30)
+    experiments.compare(runs, panel="steps", metric="consensus", theory=True)
+    assert "rare" not in capsys.readouterr().out

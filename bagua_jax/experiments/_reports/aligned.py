@@ -213,7 +213,8 @@ def _plot(
             look |= theory_lines.MEASURED
             line = key != _LOSS and theory_lines.of(setting, key)
             if isinstance(line, theory_lines.Line):
-                theory_lines.draw(panel, line, setting, axis, look, is_logarithmic)
+                options = look, is_logarithmic, layout
+                theory_lines.draw(panel, line, setting, axis, *options)
                 predicted.append(line)
             elif line:  # another curve's dashes may lie on it
                 name += " (no theory)"

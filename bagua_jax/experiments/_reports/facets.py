@@ -96,10 +96,10 @@ class Facets:
                 plot(panel, facet)
                 if not bars:
                     self._add_details(panel, title, layout)
-                # A note on smoothing stands at the right.
-                note = panel.get_title("right")
+                # Notes, such as that on smoothing, are at the right.
+                notes = panel.get_title("right").splitlines()
                 name = layout.renamed(title, figures.plain_text)
-                panel.set_title(f"{name}\n" if note else name, fontsize=8, pad=3)
+                panel.set_title(name + "\n" * len(notes), fontsize=8, pad=3)
             if self._has_one_scale:
                 _share_limits(panels, "x" if bars else "y", layout)
         return panels[0].figure
@@ -143,3 +143,5 @@ def _share_limits(panels: list[Any], axis: str, layout: Layout) -> None:
         limits = scale.inverted().transform([low - margin, high + margin])
     for panel in filled:
         panel.set(**{f"{axis}lim": limits})
+        if axis == "y" and panel.get_yscale() == "log" and limits[1] > 1e6 * limits[0]:
+            panel.set_yscale("log")  # the ticks of a short axis would vanish

@@ -141,7 +141,7 @@ def test_a_download_from_tensorboard_is_named_by_its_file(file):
         ("step,box_loss,cls_loss\n0,1,2\n", "Name the columns .* box_loss, cls_loss"),
         ("step,lm loss\n0,1\n1,oops\n", "line 3: lm loss: 'oops' is not a number"),
         ('{"step": 1, "loss": 2}\n{"step": 2, "lo', "line 2: is not valid JSON"),
-        ('{"loss": [2, 1]}', "A file of JSON needs records"),
+        ('{"sizes": [2, 1]}', "A file of JSON needs records"),
         ('[{"loss": 2}]', "record 1: needs JSON with a field `step`; got loss"),
         ("step,loss\n0,1\n1,oops\n", "line 3: loss: 'oops' is not a number"),
         ("step,val_loss\n0,1\n,2\n", "line 3: step has no value"),
@@ -499,3 +499,136 @@ def test_folders_of_validation_and_test_are_not_one_curve(events):
     with says("[of validation]', not"):
         found = events(validation={"loss": [1, 2]}, test={"loss": [3]})
     assert found == [[], [1, 2]]
+
+
+# --- JSON as scripts write it ---
+
+STEPS, TRAIN, VAL = [1, 2, 3], [3.0, 2.0, 1.0], [3.5, 2.5, 1.5]
+COLUMNS = {"step": STEPS, "loss": TRAIN, "val_loss": VAL}
+KERAS = {"loss": TRAIN, "val_loss": VAL}
+SETTINGS = {"lr": 0.1, "epochs": 9, "steps": 7, "loss": "mse", "eval_every": 5}
+SETTINGS |= {"layers": [8, 8], "loss_weights": [1, 2], "losses": ["l1", "l2"]}
+NUMBERED = "steps 1 to 3"
+JOINED = "read as one run"
+LEFT_OUT = "left out, because the record has no step"
+
+
+def rows(**columns):
+    each = zip(*columns.values(), strict=True)
+    return [dict(zip(columns, row, strict=True)) for row in each]
+
+
+ROWS = rows(**COLUMNS)
+OF_TRAIN, OF_VAL = (rows(step=STEPS, loss=x) for x in (TRAIN, VAL))
+
+
+@pytest.fixture
+def read(tmp_path):
+    """Return a function that saves and reads a log; a tuple becomes JSON lines."""
+
+    def read(log):
+        documents = log if isinstance(log, tuple) else [log]
+        path = tmp_path / "log.json"
+        path.write_text("\n".join(map(json.dumps, documents)))
+        return read_curves(path)
+
+    return read
+
+
+def curve(run, key="eval/loss"):
+    return {x["step"]: x[key] for x in run.metrics if key in x}
+
+
+FORMS = {
+    "framed": ((SETTINGS, *ROWS, {"test_loss": 0.1, "minutes": 3}), LEFT_OUT),
+    "closing": ([*ROWS, {"step": "final", "val_loss": 0.1, "test_acc": 1}], LEFT_OUT),
+    "epochs between": (
+        [x for a, b in zip(OF_TRAIN, VAL, strict=True) for x in (a, {"val_loss": b})],
+        "last step that was logged",
+    ),
+    "inner lists": ([x | {"batches": OF_TRAIN[: x["step"]]} for x in ROWS],),
+    "nested": ({"config": SETTINGS, "history": ROWS},),
+    "flat": (SETTINGS | {"history": ROWS, "test": {"loss": 1}}, LEFT_OUT),
+    "a last step": ({"step": 3, "val_loss": 9, "log": ROWS}, LEFT_OUT),
+    "deep": (({"seed": 1}, {"run": {"log": ROWS}}),),
+    "best ones": ({"log": ROWS, "best": [{"val_loss": 1}]}, "no steps: 'best'"),
+    "columns": (COLUMNS,),
+    "keras": (KERAS | {"lr": [1, 1, 1]}, NUMBERED),
+    "keras with settings": ({"params": SETTINGS, "history": KERAS}, NUMBERED),
+    "a result in a list": (COLUMNS | {"test_acc": [0.5]}, LEFT_OUT),
+    "steps outside": ({"steps": STEPS, "history": KERAS},),
+    "by split": ({"train": {"loss": TRAIN}, "val": {"loss": VAL}}, NUMBERED),
+    "by metric": ({"iter": STEPS, "loss": {"train": TRAIN, "test": VAL}},),
+    "lists by split": ({"train_log": OF_TRAIN, "val_log": OF_VAL}, JOINED),
+    "two lists": ({"a": OF_TRAIN, "b": rows(iter=STEPS, val_loss=VAL)}, JOINED),
+    "pairs": ({k: [*zip(STEPS, x, strict=True)] for k, x in KERAS.items()}, JOINED),
+    "values": ({k: rows(step=STEPS, value=x) for k, x in KERAS.items()}, JOINED),
+    "pandas": ({k: dict(enumerate(x)) for k, x in COLUMNS.items()},),
+    "pandas split": ({"columns": [*COLUMNS], "data": [[*x.values()] for x in ROWS]},),
+    "by step": (dict(zip(STEPS, rows(**KERAS), strict=True)), "1 to 3, count as steps"),
+}
+
+
+@pytest.mark.parametrize("name", FORMS)
+def test_each_form_has_the_plain_curve(name, read):
+    log, *said = FORMS[name]
+    with says(*said):
+        (run,) = read(log)
+    due = rows(step=STEPS, **{"train/loss": TRAIN, "eval/loss": VAL})
+    assert (run.label, run.metrics) == ("log", due)
+
+
+@pytest.mark.parametrize("missing", [None, float("nan"), "", "N/A"])
+def test_a_missing_value_does_not_shift_the_others(missing, read):
+    columns = COLUMNS | {"val_loss": [3.5, missing, 1.5]}
+    for log in columns, {"history": rows(**columns)}:
+        assert curve(*read(log)) == {1: 3.5, 3: 1.5}
+
+
+def test_a_closing_result_is_the_evaluation_of_a_run_without_others(read):
+    log = [x | {"run": "a"} for x in OF_TRAIN] + [{"final_test_acc": 90}]
+    log += [x | {"run": "b"} for x in OF_TRAIN[:2]] + [{"run": "b", "test_acc": 80}]
+    with says("last step that was logged"):
+        found = {run.label: curve(run, "eval/accuracy") for run in read(log)}
+    assert found == {"a": {3: 0.9}, "b": {2: 0.8}}
+
+
+def test_evaluations_are_rarer_than_losses(read):
+    log = {"loss": [6, 5, 4, 3, 2, 1], "val_loss": [4, 1]}
+    with says("steps 1 to 6", "'val_loss' has 2 values for 6 steps"):
+        assert curve(*read(log)) == {3: 4, 6: 1}
+    log |= {"step": [0, 1, 2, 3, 4, 5], "val_step": [0, 4]}
+    with says():
+        assert curve(*read(log)) == {0: 4, 4: 1}
+    with says(NUMBERED, "no steps fit the length: 'loss' has 4 values"):
+        assert curve(*read({"loss": [4, 3, 2, 1], "val_loss": VAL}))[3] == 1.5
+
+
+def test_several_curves_are_named_and_each_is_a_run(read):
+    for one, other in (ROWS, ROWS[:2]), (COLUMNS, {"history": ROWS[:2]}):
+        with says("each is read as a run: 'sgd', 'adam"):
+            runs = read({"lr": 1, "sgd": one, "adam": other})
+        found = {x.label.partition("/")[0]: x.summary["eval/loss"] for x in runs}
+        assert found == {"sgd": 1.5, "adam": 2.5}
+    log = [{"seed": k, "epochs": k, "test_acc": 1, "log": ROWS[:k]} for k in (2, 3)]
+    with says("several curves", LEFT_OUT):
+        assert [run.settings["seed"] for run in read(log)] == [2, 3]
+    with says("several curves"):
+        assert [run.label for run in read([ROWS, ROWS])] == ["1", "2"]
+    with says("the curve is 'val'. Left out, because", "counts epochs"):
+        read({"train": OF_TRAIN, "val": rows(epoch=STEPS, loss=VAL)})
+
+
+@pytest.mark.parametrize(
+    ("log", "message"),
+    [
+        (COLUMNS | {"val_loss": [2, 1]}, "'step' has 3 values, but 'val_loss' has 2"),
+        (COLUMNS | {"val_loss": [2, "oops", 1]}, "record 2: val_loss: 'oops' is not"),
+        ({"lr": 1, "log": rows(**KERAS)}, "needs JSON with a field `step`; got loss"),
+        ([{"step": 1, "lr": 1}, {"val_loss": 2}], "no record with a metric has a step"),
+        ({"title": "", "where": "", "results": ROWS}, "has no learning curve"),
+    ],
+)
+def test_a_log_without_a_certain_curve_is_refused(log, message, read):
+    with pytest.raises(RunError, match=message):
+        read(log)

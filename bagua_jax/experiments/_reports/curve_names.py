@@ -56,6 +56,8 @@ _STEPS = (  # the best first
         "train_epoch",
     ),
 )
+_COUNTERS = (*_STEPS, *ROUNDS)
+_CONTAINERS = {"history", "log", "logs", "metrics", "results", "stats", "records"}
 _TIMES = ("seconds", "runtime", "wall_time", "relative_time", "relative_time_process")
 _TIMES += ("elapsed", "elapsed_time", "time", "time_s")
 _OF = " [of "
@@ -114,6 +116,18 @@ def loss_rank(metric: str) -> int | None:
     return next(rank for rank, allowed in enumerate(ranks) if own <= allowed)
 
 
+def is_loss_or_accuracy(name: str) -> bool:
+    """Return whether a column or tag is a loss or the accuracy, of any data."""
+    metric = parse(name)[1]
+    return metric == "accuracy" or loss_rank(metric) is not None
+
+
+def is_curve(name: str, split: str = "") -> bool:
+    """Return whether a name is a loss, an accuracy or another evaluation."""
+    split, metric = parse(name, split)
+    return is_loss_or_accuracy(name) or bool(metric and split == EVAL)
+
+
 def is_accuracy(metric: str) -> bool:
     """Return whether a metric is some kind of accuracy."""
     return bool({"acc", "accuracy"} & {*metric.split("_")})
@@ -159,6 +173,16 @@ def is_split(name: str) -> bool:
     return name.lower() in _SPLITS
 
 
+def split_of_key(key: str) -> str:
+    """Return the word for the data in a key of JSON that says nothing else.
+
+    >>> split_of_key("val_history"), split_of_key("train"), split_of_key("test_run")
+    ('val', 'train', '')
+    """
+    own = [word for word in words(key) if word not in _CONTAINERS]
+    return own[0] if len(own) == 1 and own[0] in _SPLITS else ""
+
+
 def split_of_folder(name: str, tags: list[str]) -> str:
     """Return the split that a folder of events stands for, or ``""`` for a whole run.
 
@@ -181,6 +205,26 @@ def find_steps(header: list[str]) -> list[int]:
     """Return the columns that count steps, the best first; else epochs or rounds."""
     found = _find(header, _STEPS) or _find(header, ROUNDS)
     return [i for i in found if "epoch" not in header[i].lower()] or found
+
+
+def rank_of_counter(name: str) -> int:
+    """Return how well a name counts steps, 0 being best; it may name a split too."""
+    own = words(name)
+    for text in "_".join(own), "_".join(x for x in own if x not in _SPLITS):
+        if text in _COUNTERS:
+            return _COUNTERS.index(text)
+    return len(_COUNTERS)
+
+
+def unit(name: str) -> str:
+    """Return what a name counts: step, epoch or round; empty if it is no counter.
+
+    >>> unit("val_iter"), unit("Epoch"), unit("server_round"), unit("loss")
+    ('step', 'epoch', 'round', '')
+    """
+    if (rank := rank_of_counter(name)) == len(_COUNTERS):
+        return ""
+    return next((x for x in ("epoch", "round") if x in _COUNTERS[rank]), "step")
 
 
 def find_time(header: list[str]) -> int | None:

@@ -1,4 +1,4 @@
-"""Read logs in JSON as tables: Hugging Face's trainer state, lists, and JSON lines."""
+"""Read logs in JSON as tables: Hugging Face's trainer state, and those of scripts."""
 
 import json
 import re
@@ -6,11 +6,12 @@ from pathlib import Path
 from typing import Any
 
 from bagua_jax._internal.text import tabular
+from bagua_jax.experiments._reports import curve_lists
+from bagua_jax.experiments._reports import curve_names as names
+from bagua_jax.experiments._reports.curve_columns import Record
 
 TRAINER_STATE = "trainer_state.json"
 _CHECKPOINT = re.compile(r"checkpoint-\d+")
-
-_Record = dict[str, Any]
 
 
 def is_json(text: str, path: Path) -> bool:
@@ -45,25 +46,37 @@ def read_rows(text: str, path: Path) -> tabular.Rows:
         >>> read_rows(text, Path("log.jsonl")).cells
         [['step', 'loss', 'val/loss'], ['1', '2.5', ''], ['2', '', '2']]
     """
-    found = _documents(text, path)
-    match found:
-        case [[*listed]] | [{"log_history": [*listed]}]:
-            found = listed
+    try:
+        found = _records(_documents(text, path), path)
+    except RecursionError:
+        raise ValueError(f"{path}: is nested too deeply for a log.") from None
     records = {
-        number: _flat(each)
+        number: each
         for number, each in enumerate(found, 1)
-        if isinstance(each, dict) and not _is_running_evaluation(each)
+        if each and not _is_running_evaluation(each)
     }
     _drop_summaries([*records.values()])
+    _drop_settings([*records.values()])
     header = [*dict.fromkeys(name for each in records.values() for name in each)]
     if not header:
         raise ValueError(
             f"{path}: has no learning curve. A file of JSON needs records such as "
-            '{"step": 1, "loss": 2.3}: one per line, in a list, or in the log_history '
-            f"of a {TRAINER_STATE}."
+            '{"step": 1, "loss": 2.3}, one per line or in a list; or a list for each '
+            'metric, such as {"step": [1, 2], "loss": [2.3, 1.9]}.'
         )
     cells = [[each.get(name, "") for name in header] for each in records.values()]
     return tabular.Rows([header, *cells], [1, *records], "")
+
+
+def _records(documents: list[Any], path: Path) -> list[Record]:
+    match documents:
+        case [{"log_history": [*listed]}]:
+            return [*map(curve_lists.flat, listed)]
+        case [{"title": _, "where": _, "results": _}]:
+            return []  # our results.json lists runs, and not steps
+        case [[*listed]]:
+            documents = listed
+    return curve_lists.records(documents, str(path))
 
 
 def _documents(text: str, path: Path) -> list[Any]:
@@ -80,23 +93,12 @@ def _documents(text: str, path: Path) -> list[Any]:
     return found
 
 
-def _flat(record: _Record, prefix: str = "") -> dict[str, str]:
-    """Return the scalars of a record as text; nested names are joined by a slash."""
-    found = {}
-    for name, value in record.items():
-        if isinstance(value, dict):
-            found |= _flat(value, f"{prefix}{name}/")
-        elif isinstance(value, int | float | str) and not isinstance(value, bool):
-            found[prefix + name] = str(value).strip()
-    return found
-
-
-def _is_running_evaluation(record: _Record) -> bool:
+def _is_running_evaluation(record: Record) -> bool:
     """Return whether MaxText logged this within an evaluation; its step is a batch."""
     return "eval/step_time_seconds" in record and "eval/total_loss" not in record
 
 
-def _drop_summaries(records: list[dict[str, str]]) -> None:
+def _drop_summaries(records: list[Record]) -> None:
     """Remove the values of Hugging Face's Trainer that are no points of a curve.
 
     Its closing train_loss is a mean over the run. Later evaluations of an evaluated
@@ -111,3 +113,22 @@ def _drop_summaries(records: list[dict[str, str]]) -> None:
         for _, name in own & seen if has_ended else ():
             del record[name]
         seen |= own
+
+
+def _drop_settings(records: list[Record]) -> None:
+    """Remove from the records without a step what only looks like a step or a metric.
+
+    Examples are ``"epochs": 10``, ``"loss": "mse"`` and a closing ``"step": "final"``.
+    """
+    if not (step := curve_lists.counter(records)):
+        return
+    if records[1:] and not re.search(r"\d", records[-1].get(step, "0")):
+        del records[-1][step]
+    next_to_steps = set().union(*(each for each in records if step in each))
+    for record in (each for each in records if step not in each):
+        for name, cell in [*record.items()]:
+            is_text = names.is_curve(name) and not re.search(
+                r"(?i)^[-+.]?\d|^nan$", cell
+            )
+            if is_text or (names.unit(name) and name not in next_to_steps):
+                del record[name]

@@ -149,7 +149,7 @@ def _main(ours: str, choices: list[_Series], where: str) -> _Series:
     whole = [x for x in choices if not {"step", "batch"} & {*names.words(x.name)}]
     chosen = max(whole or choices, key=lambda x: len(x.points))
     if others := sorted({x.name for x in choices} - {chosen.name}):
-        warn(f"{where}: {ours} is {quote(chosen.name)}, not {_listed(others)}.")
+        warn(f"{where}: {ours} is {quote(chosen.name)}, not {listed(others)}.")
     return chosen
 
 
@@ -181,10 +181,12 @@ def _warn_of_other_losses(
     if others := sorted({x.name for x in losses if x not in found.values()}):
         loss = found.get("train/loss")
         chosen = f"is {quote(loss.name)}" if loss else "needs the name train/loss"
-        warn(f"{where}: left out: {_listed(others)}. The training loss {chosen}.")
+        warn(f"{where}: left out: {listed(others)}. The training loss {chosen}.")
 
 
-def _listed(texts: list[str]) -> str:
+def listed(texts: list[str]) -> str:
+    """Quote the first few distinct names."""
+    texts = [*dict.fromkeys(texts)]
     more = len(texts) - _MOST_NAMED
     return ", ".join(map(quote, texts[:_MOST_NAMED])) + f" and {more} more" * (more > 0)
 

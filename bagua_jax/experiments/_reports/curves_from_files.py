@@ -12,7 +12,7 @@ import numpy as np
 
 from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments._reports import curve_fields
+from bagua_jax.experiments._reports import curve_fields, curve_stepless
 from bagua_jax.experiments._reports import curve_names as names
 from bagua_jax.experiments._reports import curve_records as json_logs
 from bagua_jax.experiments._reports.curve_series import Log, Points, choose
@@ -54,6 +54,10 @@ def read_curves(path: Path) -> list[Finished]:
     column ``run``, or by columns such as ``RUN - val/loss``. A column ``seed`` has
     seeds. If steps still repeat, a column such as ``alpha`` that gives each of its
     values a whole curve is the field ``file.alpha``.
+
+    JSON may have records, or a list for each metric, at any depth next to settings. An
+    evaluation without a step gets the last step that was logged before it. A single one
+    is left out if the run has others.
 
     Args:
         path: path of the table, of an event file, of a folder with event files, or of
@@ -183,7 +187,7 @@ def _read_table(path: Path) -> dict[str, Log]:
     plain = ["_".join(names.words(name)) for name in header]
     if "epoch" in plain[step]:
         warn(f"{path}: counts epochs, which tables and figures will show as steps.")
-    described = (i for i, name in enumerate(header) if not _is_curve_name(name, ""))
+    described = (i for i, name in enumerate(header) if not names.is_curve(name))
     curve_fields.fill_down(cells, step, described)
     runs, tags, splits, data = (
         [i for i, name in enumerate(plain) if name in known]
@@ -223,8 +227,7 @@ def _read_table(path: Path) -> dict[str, Log]:
                 found.append((i, run, *download))
             elif i != step and not name.endswith(("__MIN", "__MAX")):
                 own, name = parts[i]
-                metric = names.parse(name)[1]
-                is_main = metric == "accuracy" or names.loss_rank(metric) is not None
+                is_main = names.is_loss_or_accuracy(name)
                 found.append((i, own or run, name, split if is_main else ""))
         return found
 
@@ -254,6 +257,8 @@ def _read_table(path: Path) -> dict[str, Log]:
         for i, run, name, split in own
         if names.is_gradient_norm(names.parse(name)[1])
     }
+    stepless = []
+    latest: dict[str, int] = {}  # the step of each run; the last run is the newest
     records = zip(keys, cells, values, lines, strict=True)
     for number, (key, own, row, line) in enumerate(records):
         for i, run, name, split in by_key[key]:
@@ -264,8 +269,23 @@ def _read_table(path: Path) -> dict[str, Log]:
             if (i, run, name, split) not in wanted or i not in row:
                 continue
             if not math.isfinite(row.get(step, math.nan)):
-                raise ValueError(f"{line}: {header[step]} has no value.")
+                if not is_json:
+                    raise ValueError(f"{line}: {header[step]} has no value.")
+                owner = run if run in latest else next(reversed(latest), None)
+                stepless.append(
+                    curve_stepless.Value(
+                        name=name,
+                        split=split,
+                        value=row[i],
+                        is_percent=own[i].endswith("%"),
+                        record=number,
+                        after=None if owner is None else (owner, latest[owner]),
+                    )
+                )
+                continue
             points, at = logs[run].series[name, split], round(row[step])
+            latest.pop(run, None)
+            latest[run] = at
             repeated = repeated or line * (abs(points.get(at, row[i]) - row[i]) > 0)
             points[at] = row[i]
             logs[run].moments[name, split][at] = number
@@ -273,6 +293,9 @@ def _read_table(path: Path) -> dict[str, Log]:
                 logs[run].percentages.add(name)
             if time in row:
                 logs[run].seconds[at] = row[time]
+    if stepless and not logs:
+        raise ValueError(f"{path}: no record with a metric has a {header[step]}.")
+    curve_stepless.place(stepless, logs, str(path))
     if repeated:
         warn(
             f"{repeated}: repeats a step, and replaces its earlier value. If the file "
@@ -303,9 +326,7 @@ def _fields(
     """Return the further columns without which curves would replace each other."""
     others = [i for i in range(len(header)) if i not in (step, *keys)]
     curves = [
-        i
-        for i in others
-        if _is_curve_name(header[i], "") or header[i].lower() == "value"
+        i for i in others if names.is_curve(header[i]) or header[i].lower() == "value"
     ]
     if not curve_fields.repeats_steps(cells, [step, *keys], curves):
         return []
@@ -359,7 +380,7 @@ def _curves(
 
     A column with some text is left out if the main curves do not need it.
     """
-    wanted = {e for e in set().union(*entries) if _is_curve_name(*e[2:])}
+    wanted = {e for e in set().union(*entries) if names.is_curve(*e[2:])}
     # A column such as loss_function may hold text.
     texts = {e for e in wanted if _is_doubtful(*e[2:])}
     unreadable: dict[_Entry, str] = {}
@@ -411,20 +432,14 @@ def _is_dispensable(entry: _Entry, readable: set[_Entry]) -> bool:
 def _tag_of_download(path: Path) -> tuple[str, str]:
     """Return tag and split of the column Value, which only the file's name tells."""
     tag, split = names.of_download(path.stem)
-    if "tag-" not in path.stem and not (_is_curve_name(tag, split) or split):
+    if "tag-" not in path.stem and not (names.is_curve(tag, split) or split):
         warn(
             f"{path}: its column of values is used as the training loss. If it is "
             "another metric, name the column or the file, such as val_accuracy."
         )
         return "loss", names.TRAIN
-    _warn_of_axes([tag] * _is_curve_name(tag, split), str(path))
+    _warn_of_axes([tag] * names.is_curve(tag, split), str(path))
     return tag, split
-
-
-def _is_curve_name(name: str, implied: str) -> bool:
-    split, metric = names.parse(name, implied)
-    is_loss = names.loss_rank(metric) is not None
-    return is_loss or metric == "accuracy" or bool(metric and split == names.EVAL)
 
 
 def _is_doubtful(name: str, implied: str) -> bool:
@@ -497,7 +512,7 @@ def _read_events(path: Path) -> dict[str, Log]:
             log.series[tag, split] = {step: value for step, _, value in points}
             log.moments[tag, split] = {step: time for step, time, _ in points}
             # Tags may count steps in different ways: take the longest one's times.
-            if _is_curve_name(tag, split) and len(points) > len(log.seconds):
+            if names.is_curve(tag, split) and len(points) > len(log.seconds):
                 log.seconds.clear()
                 log.seconds.update((step, time) for step, time, _ in points)
     return logs
@@ -513,12 +528,12 @@ def _without_closing_evaluations(scalars: _Scalars, where: str) -> _Scalars:
     restarts = [
         after[:2]
         for key, points in scalars.items()
-        if key not in tested and _is_curve_name(*key)
+        if key not in tested and names.is_curve(*key)
         for before, after in itertools.pairwise(points)
         if after[0] < before[0]
     ]
     found, notes = dict(scalars), []
-    for key in (x for x in tested if _is_curve_name(*x)):
+    for key in (x for x in tested if names.is_curve(*x)):
         kept, further = {}, {}
         for step, time, value in scalars[key]:
             _, then, first = kept.setdefault(step, (step, time, value))
@@ -574,7 +589,7 @@ def _by_steps(scalars: _Scalars, where: str) -> _Scalars:
         for key in (x for x in kept if axes[x][0] == "epochs"):
             kept[key] = [(round((k + 1) * length), t, x) for k, t, x in kept[key]]
     others = [key for key in kept if not (length and axes[key][0] == "epochs")]
-    _warn_of_axes([key[0] for key in others if _is_curve_name(*key)], where)
+    _warn_of_axes([key[0] for key in others if names.is_curve(*key)], where)
     return kept
 
 

@@ -438,6 +438,7 @@ def _worker_environment(logs: Path, env: Mapping[str, str] | None) -> dict[str, 
         "OMP_NUM_THREADS": "1",
         "PYTHONUNBUFFERED": "1",
         "JAX_COMPILATION_CACHE_DIR": str(compiled),  # for GPUs
+        local_folders.OWN_PROGRAMS: str(compiled),
         **(env or {}),
         **os.environ,
     }

@@ -99,3 +99,24 @@ def test_processes_agree_although_only_the_first_one_has_stored_programs(tmp_pat
     said = run_two(["-c", CACHED], tmp_path, devices=1, statuses=None)
     assert all("all agree" in text for text in said), said
     assert any(tmp_path.glob("*nested*"))
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("share", "is_ours"), [(0, True), (0.5, True), (0.5, False)])
+def test_a_damaged_entry_is_replaced_only_in_our_folder(hits, tmp_path, share, is_ours):
+    def compile_anew():
+        jax.jit(lambda x: 2 * x).lower(1.0).compile()
+
+    loaded_programs.replace_damaged_entries(str(tmp_path / ("" if is_ours else "x")))
+    compile_anew()
+    (entry,) = tmp_path.glob("*-cache")
+    damaged = entry.read_bytes()[: int(share * entry.stat().st_size)]
+    entry.write_bytes(damaged)
+    if is_ours:
+        compile_anew()
+        compile_anew()
+        assert len(hits) == 1
+    else:
+        with pytest.warns(UserWarning, match="Error reading persistent"):
+            compile_anew()
+        assert entry.read_bytes() == damaged

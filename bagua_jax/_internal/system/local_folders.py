@@ -13,6 +13,8 @@ from bagua_jax._internal.warning import warn
 _ADDRESS = re.compile(r"([A-Za-z][A-Za-z0-9+]+:)[/\\]+(.*)")
 PYTHON = "python{}.{}".format(*sys.version_info)
 """Names a folder of JAX's cache: Pythons compress differently, under the same keys."""
+OWN_PROGRAMS = "BAGUA_JAX_OWN_PROGRAMS"
+"""The variable that tells a child process which folder of JAX's cache is ours."""
 
 
 def require_local(

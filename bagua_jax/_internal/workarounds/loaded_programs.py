@@ -1,4 +1,4 @@
-"""Decide which stored CPU programs may be loaded; the others are compiled again.
+"""Decide which stored programs may be loaded; the others are compiled again.
 
 XLA orders the collectives of a CPU program by a resource that they share. When jaxlib
 before 0.12.1 loads a program, each branch and loop gets a resource of its own. Devices
@@ -7,14 +7,21 @@ can then start collectives in different orders, and add unrelated values.
 In jaxlib 0.12.1 gloo matches collectives by a fingerprint that includes line numbers.
 Only process 0 writes to JAX's cache, so it would load old line numbers, and all
 processes would wait forever. ``tests/test_jax_faults.py`` shows both faults.
+
+JAX writes an entry in place, and never replaces one. So after a kill or a full disk, it
+warns and compiles in every process. In our own folders we delete such an entry.
 """
 
 import functools
+import os
 import re
 from importlib import metadata
+from pathlib import Path
 from typing import Any
 
 import jax
+
+from bagua_jax._internal.system import local_folders
 
 _VERSION = tuple(map(int, re.findall(r"\d+", metadata.version("jaxlib"))[:3]))
 HAS_FAULT = _VERSION < (0, 12, 1)
@@ -28,6 +35,7 @@ _COLLECTIVE = re.compile(
 _COMPUTATION = re.compile(
     r"^(?:ENTRY )?%?([\w.-]+) [^\n]*{\n(.*?)^}", re.MULTILINE | re.DOTALL
 )
+_own_folders: set[str] = set()
 
 
 def keeps_order(text: str) -> bool:
@@ -62,6 +70,8 @@ def guard_cache() -> None:
 
     No setting, no key and no program changes.
     """
+    if folder := os.environ.get(local_folders.OWN_PROGRAMS):
+        replace_damaged_entries(folder)
     if _VERSION > (0, 12, 1):
         return
     try:
@@ -82,3 +92,31 @@ def guard_cache() -> None:
         return None, None
 
     compilation_cache.get_executable_and_time = load_if_safe
+
+
+def replace_damaged_entries(folder: str) -> None:
+    """Let JAX write an entry again if it cannot read it, while it uses this folder."""
+    _own_folders.add(folder)
+    _delete_on_errors()
+
+
+@functools.cache
+def _delete_on_errors() -> None:
+    try:
+        from jax._src import compilation_cache
+
+        load: Any = compilation_cache.get_executable_and_time
+    except (ImportError, AttributeError):  # a JAX of another layout keeps its warning
+        return
+
+    def load_or_delete(key, *args, **keywords):
+        try:
+            return load(key, *args, **keywords)
+        except Exception:  # each decompressor has its own, and so has XLA
+            folder = jax.config.values["jax_compilation_cache_dir"]
+            if folder not in _own_folders:
+                raise
+            Path(folder, f"{key}-cache").unlink(missing_ok=True)
+            return None, None
+
+    compilation_cache.get_executable_and_time = load_or_delete

@@ -374,6 +374,7 @@ def _start_team(team: _Team, count: int, folder: Path, log: str, shown: bool) ->
     compiled = folder.absolute() / "compiled" / local_folders.PYTHON
     shared = {
         "JAX_COMPILATION_CACHE_DIR": str(compiled),
+        local_folders.OWN_PROGRAMS: str(compiled),
         "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
         "JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES": "-1",
         "OMP_NUM_THREADS": "1",

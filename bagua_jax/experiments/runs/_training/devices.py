@@ -13,6 +13,7 @@ import numpy as np
 
 from bagua_jax import Workers, processes
 from bagua_jax._internal.system import accelerators, local_folders
+from bagua_jax._internal.workarounds import loaded_programs
 from bagua_jax.elastic import _compile_cache
 from bagua_jax.experiments.config import (
     Conditions,
@@ -318,6 +319,7 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
     has_folder = jax.config.values["jax_compilation_cache_dir"] is not None
     if not has_folder and (folder := local_folders.programs()):
         jax.config.update("jax_compilation_cache_dir", str(folder))
+        loaded_programs.replace_damaged_entries(str(folder))
         jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.01)
         # In a full home, JAX's cache warns, but XLA's fails a compilation for GPUs.
         if "JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES" not in os.environ:

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from bagua_jax.experiments._reports import seeds
+from bagua_jax.experiments._reports.curves_from_files import is_curve
 from bagua_jax.experiments._reports.standings import Standings
-from bagua_jax.experiments.config import shipped
-from bagua_jax.experiments.runs._files import integrity
+from bagua_jax.experiments.config._files import find_shipped
+from bagua_jax.experiments.runs._files import folders, integrity
 from bagua_jax.experiments.runs._listed import Listed
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
@@ -39,11 +40,18 @@ class Displacement:
 
 
 def is_config(path: Path) -> bool:
-    """Return whether a path is a YAML file, or else the name of a shipped config."""
-    if os.path.exists(path):
-        return path.suffix.lower() in _SUFFIXES and not path.is_dir()
-    names = {x for name in shipped() for x in (name, name.rpartition("/")[2])}
-    return path.suffix.lower() in _SUFFIXES or path.as_posix() in names
+    """Return whether a path is a YAML file, or else the name of a shipped config.
+
+    A folder of that name is meant if it has runs or curves.
+    """
+    is_shipped = bool(find_shipped(path.as_posix()))
+    if os.path.isdir(path):
+        return is_shipped and not _has_results(path)
+    return path.suffix.lower() in _SUFFIXES or (is_shipped and not os.path.exists(path))
+
+
+def _has_results(folder: Path) -> bool:
+    return bool(folders.holding(folder, folders.SUMMARY)) or is_curve(folder)
 
 
 def displacements(table: Standings, shown: Collection[str]) -> list[Displacement]:

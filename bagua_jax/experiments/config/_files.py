@@ -37,12 +37,26 @@ def shipped() -> dict[str, Path]:
     return {path.relative_to(folder).with_suffix("").as_posix(): path for path in paths}
 
 
-def _find_shipped(source: str) -> Path:
+def find_shipped(name: str) -> Path | None:
+    """Return the file of a config of the package, named with or without its folder."""
     known = shipped()
     short = {name.rpartition("/")[2]: file for name, file in known.items()}
-    if source not in short | known:
-        raise unknown("CONFIG", source, known, "file or config of the package")
-    return (short | known)[source]
+    return (short | known).get(name)
+
+
+def _find(source: str | Path) -> Path:
+    """Return the file of a config. A folder is none, so it hides no shipped one."""
+    is_folder = os.path.isdir(source)  # Path's methods raise if a name is too long
+    if os.path.exists(source) and not is_folder:
+        return Path(source)
+    if found := find_shipped(Path(source).as_posix() if is_folder else str(source)):
+        return found
+    if is_folder:
+        raise ConfigError(
+            f"{source}: cannot be read: it is a folder. Name a YAML file, or one of "
+            "`bagua-jax list configs`."
+        )
+    raise unknown("CONFIG", str(source), shipped(), "file or config of the package")
 
 
 def load(source: str | Path) -> ExperimentConfig:
@@ -50,13 +64,12 @@ def load(source: str | Path) -> ExperimentConfig:
 
     Args:
         source: path of a YAML file, or name of a config of the package, with or without
-            its folder.
+            its folder. A file of that name comes first, but a folder does not.
 
     Raises:
         ConfigError: if there is no such config, or it is not valid.
     """
-    exists = os.path.exists(source)  # Path.exists raises if a name is too long
-    path = Path(source) if exists else _find_shipped(str(source))
+    path = _find(source)
     try:
         with open(path, "rb") as file:  # the path may be /dev/zero: limit the size
             text = file.read(MAX_BYTES + 1).decode("utf-8")

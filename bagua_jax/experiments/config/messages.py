@@ -56,7 +56,7 @@ class Diverged(RunError, FloatingPointError):
     status = 4
 
 
-_ALIASES = {  # name in other libraries -> name in this package
+ALIASES = {  # name in other libraries -> name in this package
     "lr": "learning_rate",
     "wd": "weight_decay",
     "beta1": "b1",
@@ -110,7 +110,7 @@ def unknown(field: str, value: Any, valid: Iterable[str], what: str) -> ConfigEr
     """
     valid = list(valid)
     name = str(value) if isinstance(value, str | int | float) else ""
-    other = _ALIASES.get(name.lower(), "")
+    other = ALIASES.get(name.lower(), "")
     near = (
         [other]
         if other in valid

@@ -21,7 +21,7 @@ from typing import Any
 
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig
+from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, _full_paths
 from bagua_jax.experiments.config._overrides import (
     Drawn,
     algorithm_of,
@@ -171,9 +171,13 @@ def for_algorithm(
         config: the experiment.
         algorithm: one of its algorithms.
         grid: values by path.
+
+    Raises:
+        ConfigError: with the full path, if the grid names an argument without it.
     """
     from bagua_jax.experiments.config import catalog
 
+    _full_paths.require(config, grid)
     at = f"algorithms.{algorithm.label}."
     found = fields_of(algorithm.label, grid, (a.label for a in config.algorithms))
     uses_optimizer = catalog.uses_optimizer(algorithm)

@@ -200,3 +200,41 @@ def test_a_frame_has_no_value_for_a_replaced_argument(lab):
     row = first_row("acco", learning_rate=0.5, inner_optimizer="sgd(0.1)")
     assert not {"algorithm.learning_rate", "optimizer.learning_rate"} & {*row.index}
     assert "algorithm.topk" not in first_row("demo", topk=32, compressor="sign")
+
+
+def relabel():
+    path = Path("e.yaml")
+    path.write_text(path.read_text().replace("label: sparse", "label: top-k"))
+
+
+def test_every_command_finds_the_runs_of_an_edited_label(lab, monkeypatch):
+    monkeypatch.setattr("bagua_jax.experiments._reports.sweep._draw_figure", touch)
+    before = config_runs.read([Path("e.yaml")]).runs
+    folders = sorted(Path("runs/e").glob("*-s0"))
+    relabel()
+    after = config_runs.read([Path("e.yaml"), Path("e.yaml")], pytest.fail).runs
+    assert [x.label for x in after] == ["top-k"] * 2 + ["gradient_allreduce"] * 2
+    assert [x.metrics for x in after] == [x.metrics for x in before]
+    status, out, _ = lab.main("sweep", "e.yaml", "--report-only")
+    assert status == 0 and "4 finished" in out and "sparse" not in out
+    assert sorted(Path("runs/e").glob("*-s0")) == folders
+
+
+@pytest.mark.release
+def test_a_run_under_an_edited_label_is_shown_once(lab):
+    assert lab.main("run", write(MEANT, experiment="r", sweep=None))[0] == 0
+    relabel()
+    assert "finished, from runs/r/sparse-" in lab.main("run", "e.yaml", "--check")[1]
+    assert compare(lab, "e.yaml") == (["top-k", "gradient_allreduce"], "")
+    out = lab.main("run", "e.yaml")[1]
+    assert "sparse *" not in out and "it is the same run as top-k-" in out
+
+
+@pytest.mark.release
+def test_a_random_sweep_keeps_its_draws_under_an_edited_label(lab, monkeypatch):
+    monkeypatch.setattr("bagua_jax.experiments._reports.sweep._draw_figure", touch)
+    sweep = {"optimizer.learning_rate": "log(0.01, 0.1)"}
+    entry = {"name": "gradient_allreduce", "label": "sparse"}
+    experiments.run(write(MEANT, algorithms=[entry], sweep=sweep), draws=13)
+    relabel()
+    assert len(config_runs.read([Path("e.yaml")], pytest.fail).runs) == 13

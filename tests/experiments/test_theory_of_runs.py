@@ -406,12 +406,14 @@ def test_an_estimate_is_drawn_with_its_errors(train, capsys):
 
 
 @pytest.mark.release
-def test_panels_of_problems_have_lines_and_plain_names(train):
+def test_panels_of_problems_have_lines_and_plain_names(train, capsys):
     sweep = {
         "task": [problem_of(Y), problem_of(2 * Y)],
         "optimizer.learning_rate": [lambda t: 0.1, lambda t: 1 / (5 + t)],
     }
     runs = train("decentralized", sweep=sweep)
+    table = capsys.readouterr().out.partition("\nalgorithm ")[2]
+    assert "problem 2" in table and "schedule 2" in table and "__" not in table
     options = {"panel": "steps/task", "by": "learning_rate", "theory": True}
     figure = experiments.compare(runs, **options).figure
     assert [len(dashed_lines(x)) for x in figure.axes] == [2, 2]

@@ -6,7 +6,7 @@ import functools
 import itertools
 import os
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from bagua_jax.experiments import config as configs
@@ -14,7 +14,7 @@ from bagua_jax.experiments._commands import base, fields, sweep, sweep_runs
 from bagua_jax.experiments._reports import earlier
 from bagua_jax.experiments.config import ExperimentConfig, Run, catalog
 from bagua_jax.experiments.config.messages import ConfigError, RunError
-from bagua_jax.experiments.runs import finished
+from bagua_jax.experiments.runs import _listed, finished
 from bagua_jax.experiments.runs._files import folders, old_names
 from bagua_jax.experiments.runs._listed import Listed
 from bagua_jax.experiments.runs._training import sameness
@@ -48,18 +48,19 @@ def read(paths: Sequence[Path], warn: Callable[[str], None] = base.warn) -> Give
         ConfigError: if a config is not valid.
         RunError: if a config has no finished run.
     """
-    listed: dict[Path, Finished] = {}
+    listed: dict[tuple[Path, str], Finished] = {}
     homes = {}
     for path in filter(earlier.is_config, paths):
         config = configs.load(old_names.resolve(path))
         homes[path] = Path(config.output) / config.experiment
         for run in _of_config(str(path), config, warn):
-            listed.setdefault(run.folder.resolve(), run)
+            listed.setdefault((run.folder.resolve(), run.label), run)
     for line in sameness.cautions([*listed.values()]):
         base.complain(line, 0)
     others = [path for path in paths if path not in homes]
     found = base.read_runs(others) if others else []
-    found = [run for run in found if not listed or run.folder.resolve() not in listed]
+    places = {place for place, _ in listed}
+    found = [run for run in found if not listed or run.folder.resolve() not in places]
     first = paths[0]
     folder = homes.get(first) or (first if first.is_dir() else first.parent)
     return Given([*listed.values(), *found], folder)
@@ -89,9 +90,10 @@ def _of_config(
     else:
         wanted = _single(source, config)
         found = _finished(wanted)
-        others = [run for run in wanted if run.folder not in found]
+        others = [run for run in wanted if not (run.folder / folders.SUMMARY).exists()]
         if others and (stored := sorted(others[0].folder.parent.glob("async-*"))):
-            found |= _asynchronous(others, [*_read(stored)], warn)
+            results = [x for place in stored for x in _read(place)]
+            found |= _asynchronous(others, results, warn)
             cure += f" or `bagua-jax async {name}`"
     names = sweep_runs.display_names(wanted)
     missing = [names[run.folder] for run in wanted if run.folder not in found]
@@ -124,7 +126,8 @@ def _swept(source: str, config: ExperimentConfig) -> tuple[int, list[Run]]:
     So the result has as many more as the current runs of the folder need.
     """
     command = sweep.SweepCommand(source, fields.defaults("sweep", config, set()))
-    current = earlier.of_latest_sweeps(Path(config.output) / config.experiment)
+    latest = earlier.of_latest_sweeps(Path(config.output) / config.experiment)
+    current = {*map(_without_label, latest)}
 
     @functools.cache
     def runs_of(draws: int) -> list[Run]:
@@ -133,7 +136,7 @@ def _swept(source: str, config: ExperimentConfig) -> tuple[int, list[Run]]:
 
     def covered(draws: int) -> int:
         runs = runs_of(min(draws, sweep.MAX_DRAWS))
-        return len(current & {run.folder.name for run in runs})
+        return len(current & {_without_label(run.folder.name) for run in runs})
 
     most = command.draws
     while covered(most) < len(current) and covered(most) < covered(2 * most):
@@ -142,8 +145,14 @@ def _swept(source: str, config: ExperimentConfig) -> tuple[int, list[Run]]:
     return draws, runs_of(draws)
 
 
+def _without_label(folder: str) -> tuple[str, ...]:
+    """Return hash and seed of a folder's name."""
+    return tuple(folder.rsplit("-", 2)[1:])
+
+
 def _finished(runs: Sequence[Run]) -> _Found:
-    return {run.folder: [result] for run in runs for result in _read([run.folder])}
+    pairs = zip(runs, sweep_runs.located(runs), strict=True)
+    return {run.folder: own for run, at in pairs if (own := _read(at.folder, at))}
 
 
 def _asynchronous(
@@ -161,10 +170,11 @@ def _asynchronous(
     return found
 
 
-def _read(places: Iterable[Path]) -> Iterator[Finished]:
-    for place in places:
-        if os.path.exists(place / folders.SUMMARY):
-            try:
-                yield Listed(*finished.read(place))
-            except (ConfigError, RunError) as error:
-                base.complain(f"left out: {error}", base.FAILED)
+def _read(place: Path, run: Run | None = None) -> list[Finished]:
+    """Return the result in a folder, if it has one; with the label of ``run``."""
+    if os.path.exists(place / folders.SUMMARY):
+        try:
+            return [Listed(*(_listed.read(run) if run else finished.read(place)))]
+        except (ConfigError, RunError) as error:
+            base.complain(f"left out: {error}", base.FAILED)
+    return []

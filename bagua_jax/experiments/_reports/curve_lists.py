@@ -125,7 +125,7 @@ def _in_list(items: list[Any], place: tuple, where: str) -> list[_Curve]:
     if step and len({row[step] for row in rows if step in row}) > 1:
         pairs = zip(items, rows, strict=True)
         are_runs = step.endswith("s") and all(
-            row.get(step) in _lengths(item) for item, row in pairs
+            row.get(step, "") in _lengths(item) for item, row in pairs
         )
         if not are_runs:  # they would have a setting such as epochs
             return [_Curve(place, rows)]

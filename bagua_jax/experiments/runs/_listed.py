@@ -1,5 +1,9 @@
-"""The type of the finished runs that a config names."""
+"""The finished runs that a config names."""
 
+import dataclasses
+
+from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.runs import finished
 from bagua_jax.experiments.runs.finished import Finished
 
 
@@ -10,3 +14,17 @@ class Listed(Finished):
     """
 
     __slots__ = ()
+
+
+def read(run: Run) -> Finished:
+    """Read the result in a run's folder with the run's label, which may be newer.
+
+    Raises:
+        RunError: if it has not finished, or is damaged.
+    """
+    found = finished.read(run.folder)
+    if found.run.label == run.label:
+        return found
+    renamed = found.run.stored_in(run.folder, found.run.key)
+    vars(renamed)["algorithm"] = dataclasses.replace(renamed.algorithm, label=run.label)
+    return found._replace(summary=found.summary | {"label": run.label}, run=renamed)

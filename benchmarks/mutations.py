@@ -300,7 +300,7 @@ MUTATIONS = {
     "wrong theory": Mutation(
         "the prediction for SlowMo omits its outer learning rate",
         "bagua_jax/theory/modes.py",
-        "return anchor - outer_learning_rate * learning_rate * velocity, velocity",
+        "return anchor - outer_learning_rate * unit * velocity, velocity",
         "return anchor - learning_rate * velocity, velocity",
         "tests/theory/test_closed_forms.py",
     ),

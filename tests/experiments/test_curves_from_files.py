@@ -564,6 +564,11 @@ FORMS = {
     "pairs": ({k: [*zip(STEPS, x, strict=True)] for k, x in KERAS.items()}, JOINED),
     "values": ({k: rows(step=STEPS, value=x) for k, x in KERAS.items()}, JOINED),
     "pandas": ({k: dict(enumerate(x)) for k, x in COLUMNS.items()},),
+    "a metric by step": (
+        {"log": OF_TRAIN, "val_loss": dict(zip(STEPS, VAL, strict=True))},
+        "1 to 3, count as steps",
+        JOINED,
+    ),
     "pandas split": ({"columns": [*COLUMNS], "data": [[*x.values()] for x in ROWS]},),
     "by step": (dict(zip(STEPS, rows(**KERAS), strict=True)), "1 to 3, count as steps"),
 }

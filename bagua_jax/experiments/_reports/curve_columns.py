@@ -10,6 +10,9 @@ from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._reports import curve_names as names
 from bagua_jax.experiments.config.messages import quote
 
+NUMBER = re.compile(r"[-+.]?\d|(nan|-?inf)$", re.IGNORECASE)
+"""Matches the beginning of a cell that is meant as a number."""
+
 Record = dict[str, str]
 Columns = Mapping[str, Sequence[str]]
 """Lists by their names. A missing value is an empty text."""
@@ -98,8 +101,7 @@ def records(columns: Columns, where: str) -> list[Record]:
 
 def _is_setting(name: str, values: Sequence[str]) -> bool:
     """Return whether a list such as ``losses`` or ``loss_weights`` is no curve."""
-    has_numbers = any(re.search(r"(?i)^[-+.]?\d|^(nan|-?inf)$", x) for x in values)
-    return not has_numbers or "weights" in names.words(name)
+    return not any(map(NUMBER.match, values)) or "weights" in names.words(name)
 
 
 def _axes(counters: Columns, lengths: Sequence[int]) -> list[_Axis]:

@@ -151,10 +151,13 @@ def _lengths(value: Any) -> Iterator[str]:
 
 def _in_object(fields: dict[str, Any], place: tuple, where: str) -> list[_Curve]:
     """Join the lists of one object to runs, and search its other objects."""
-    if rows := _by_numbers(fields, place, where):
-        return [_Curve(place, rows)]
-    columns = {}
     own = []
+    if rows := _by_numbers(fields, place, where):
+        if _is_numbered(fields) or _is_table(fields):
+            return [_Curve(place, rows)]
+        first = next(k for row in rows for k in row if _is_metric(k))
+        own.append(_Curve((*place, first), rows))
+    columns = {}
     inner = []
     scalars = {}
     for name, value in _named(fields):
@@ -169,7 +172,7 @@ def _in_object(fields: dict[str, Any], place: tuple, where: str) -> list[_Curve]
                 (own if is_direct else inner).append(_of_split(name, curve))
         elif found := _in(_with_steps(value, fields), (*place, name), where):
             inner += found
-        else:
+        elif not _is_numbered(value):
             scalars |= flat({name: value})
     lengths = {k: len(x) for k, x in columns.items() if _is_metric(k)}
     if own or max(lengths.values(), default=0) > 1:  # then one value is a final result
@@ -221,7 +224,7 @@ def _by_numbers(fields: dict[str, Any], place: tuple, where: str) -> list[Record
     rows: dict[str, Record] = {}
     if _is_numbered(fields):
         rows = {key: flat(value) for key, value in fields.items()}
-    elif {"columns", "data"} <= fields.keys() and _is_table(fields):
+    elif _is_table(fields):
         pairs = (zip(fields["columns"], x, strict=False) for x in fields["data"])
         rows = {str(k): flat(dict(own)) for k, own in enumerate(pairs, 1)}
     else:

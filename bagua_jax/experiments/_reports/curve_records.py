@@ -8,7 +8,7 @@ from typing import Any
 from bagua_jax._internal.text import tabular
 from bagua_jax.experiments._reports import curve_lists
 from bagua_jax.experiments._reports import curve_names as names
-from bagua_jax.experiments._reports.curve_columns import Record
+from bagua_jax.experiments._reports.curve_columns import NUMBER, Record
 
 TRAINER_STATE = "trainer_state.json"
 _CHECKPOINT = re.compile(r"checkpoint-\d+")
@@ -127,8 +127,6 @@ def _drop_settings(records: list[Record]) -> None:
     next_to_steps = set().union(*(each for each in records if step in each))
     for record in (each for each in records if step not in each):
         for name, cell in [*record.items()]:
-            is_text = names.is_curve(name) and not re.search(
-                r"(?i)^[-+.]?\d|^nan$", cell
-            )
+            is_text = names.is_curve(name) and not NUMBER.match(cell)
             if is_text or (names.unit(name) and name not in next_to_steps):
                 del record[name]

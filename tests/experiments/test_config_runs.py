@@ -162,6 +162,8 @@ def test_a_random_sweep_has_the_draws_of_its_last_command(lab, monkeypatch):
     said = []
     config_runs.read([Path(write(MEANT, sweep=sweep))], said.append)
     assert "13 of its 26 runs are missing" in said[0] and "--draws 13`" in said[0]
+    write(MEANT, algorithms=[{"name": "gradient_allreduce", "label": "x"}], sweep=sweep)
+    assert len(config_runs.read([Path(path)], pytest.fail).runs) == 13
 
 
 @pytest.mark.release
@@ -228,13 +230,3 @@ def test_a_run_under_an_edited_label_is_shown_once(lab):
     assert compare(lab, "e.yaml") == (["top-k", "gradient_allreduce"], "")
     out = lab.main("run", "e.yaml")[1]
     assert "sparse *" not in out and "it is the same run as top-k-" in out
-
-
-@pytest.mark.release
-def test_a_random_sweep_keeps_its_draws_under_an_edited_label(lab, monkeypatch):
-    monkeypatch.setattr("bagua_jax.experiments._reports.sweep._draw_figure", touch)
-    sweep = {"optimizer.learning_rate": "log(0.01, 0.1)"}
-    entry = {"name": "gradient_allreduce", "label": "sparse"}
-    experiments.run(write(MEANT, algorithms=[entry], sweep=sweep), draws=13)
-    relabel()
-    assert len(config_runs.read([Path("e.yaml")], pytest.fail).runs) == 13

@@ -481,7 +481,6 @@ def test_a_far_line_is_explained_and_leaves_the_runs_readable(train, capsys):
     assert step == pytest.approx(np.argmax(path.gap > height), abs=1)
 
 
-@pytest.mark.release
 def test_a_consensus_of_rounding_errors_has_no_rare_events(train, capsys):
     problem = theory.from_loss(loss, {"w": np.zeros(4)}, (A, Y), batch_size=1)
     runs = train("local_sgd(local_steps=3)", task=problem, eval_every=3, steps=30)

@@ -257,7 +257,6 @@ def test_in_a_scan_the_rate_0_reaches_a_target_by_mixing():
     assert (alone.floor, scan.floor[0]) == pytest.approx((0, np.inf))
 
 
-@pytest.mark.release
 def test_a_scanned_0_that_still_trains_has_its_own_numbers():
     problem = theory.quadratic(N, [1.0], zeta=1.0, sigma=1.0)
     found = theory.predict(lambda x: gossip(x + 0.1), problem, learning_rate=[0, 0.1])

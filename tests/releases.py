@@ -16,6 +16,7 @@ FORMATS = {
     "20f07c5a": 6,
     "a28c45ab": 6,
     "74a76dbe": 6,
+    "ee00cc2b": 6,
 }
 """The file format of each release, the oldest first."""
 

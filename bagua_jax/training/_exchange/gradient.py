@@ -12,7 +12,14 @@ from jax.core import eval_jaxpr
 from bagua_jax._internal.jaxprs.forms import Body
 from bagua_jax._internal.plain_means import share_of
 from bagua_jax.compressors import Compressor
-from bagua_jax.training._exchange import arguments, batch, checked, control_flow, trees
+from bagua_jax.training._exchange import (
+    arguments,
+    batch,
+    checked,
+    control_flow,
+    products,
+    trees,
+)
 from bagua_jax.training._exchange.codecs import Codecs
 from bagua_jax.training._exchange.grid import Grid, Layout, Rows
 from bagua_jax.training._exchange.interpreter import Interpreter
@@ -64,7 +71,10 @@ class Traced(NamedTuple):
     def run(self, codecs: Codecs) -> Gradient:
         """Run the jaxpr with the interpreter."""
         grid, jaxpr = codecs.grid, self.closed.jaxpr
-        program = Interpreter(grid, Sums(grid), codecs, self.draws, control_flow.run)
+        swaps = products.to_swap(jaxpr, len(self.params))
+        program = Interpreter(
+            grid, Sums(grid), codecs, self.draws, control_flow.run, swaps
+        )
         count = len(jaxpr.outvars) - len(self.params)
         if grid.n == 1:
             value, grads = self.run_plain()

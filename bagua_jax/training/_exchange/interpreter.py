@@ -29,6 +29,7 @@ from bagua_jax.training._exchange import (
     choosing,
     dimensions,
     moves,
+    products,
     sums,
     weights,
 )
@@ -58,6 +59,7 @@ class Interpreter:
         codecs: compressors for gradients in loops and for weights, if there are any.
         draws: returns the rows of the random numbers that an equation draws.
         enter: evaluates the bodies of an equation, as :func:`.control_flow.run` does.
+        swaps: the products whose terms are computed with swapped operands.
         crossings: collects the operations that combine rows.
         path: identifies the calls that lead here.
         trips: how often this jaxpr runs in one call; an estimate.
@@ -70,6 +72,7 @@ class Interpreter:
     codecs: Codecs
     draws: Callable[[Any], Rows | None]
     enter: Callable[..., list[Value] | None]
+    swaps: frozenset[products.Place]
     crossings: Crossings = dataclasses.field(default_factory=Crossings)
     path: tuple[int, ...] = ()
     trips: float = 1
@@ -176,7 +179,7 @@ class Interpreter:
         xs = self.sums.apply(eqn, ins)
 
         needs = union(v.needs for v in ins)
-        terms = self.sums.of_sum(eqn, ins)
+        terms = self.sums.of_sum(eqn, ins, (*self.path, id(eqn)) in self.swaps)
         is_sum = terms is not None
         bit = self.account(eqn, ins, is_sum)
         if terms is None:

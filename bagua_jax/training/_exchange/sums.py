@@ -15,7 +15,7 @@ from bagua_jax import primitives
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.primitives import collectives
-from bagua_jax.training._exchange import dimensions, weights
+from bagua_jax.training._exchange import dimensions, products, weights
 from bagua_jax.training._exchange.dimensions import shape_of
 from bagua_jax.training._exchange.grid import Grid, Rows, to_spec
 from bagua_jax.training._exchange.values import Terms, Value, combine, union
@@ -122,8 +122,11 @@ class Sums:
                 params[key] = None if asked.mesh.empty else asked.update(spec=spec)
         return eqn.replace(params=params)
 
-    def of_sum(self, eqn: Any, ins: list[Value]) -> list[Terms] | None:
-        """Return the terms of an equation that sums over rows, or ``None``."""
+    def of_sum(self, eqn: Any, ins: list[Value], swaps: bool) -> list[Terms] | None:
+        """Return the terms of an equation that sums over rows, or ``None``.
+
+        With ``swaps``, a product is computed from its operands in the other order.
+        """
         if not all(map(is_inexact, eqn.outvars)):
             return None
         name = eqn.primitive.name
@@ -153,7 +156,7 @@ class Sums:
                 length = shape_of(eqn.invars[0])[dims[0] or 0] // self.grid.n
                 xs[2] = self._own_group_sizes(ins[2].x, length)
                 needs |= ins[2].needs
-            parts = self._product(eqn, xs)
+            parts = (self._swapped_product if swaps else self._product)(eqn, xs)
             return [Terms(parts, None, 0, needs, size, is_bfloat16)]
         return None
 
@@ -174,6 +177,12 @@ class Sums:
             }
             return self.grid.each(functools.partial(eqn.primitive.bind, **params), *xs)
         return self.per_worker(eqn, xs)[0]
+
+    def _swapped_product(self, eqn: Any, xs: list[Any]) -> jax.Array:
+        """Compute a product; XLA cancels its transposition against the program's."""
+        swap, order = products.swapped(eqn)
+        parts = self._product(swap, xs[::-1])
+        return self.place(parts.transpose(0, *(1 + dim for dim in order)))
 
     def _placed(self, eqn: Any, terms: Terms) -> Terms:
         """Pass terms through an equation that may change the type of their sum."""
@@ -266,7 +275,7 @@ class ManualSums(Sums):
         """Return whether a value is known to be equal on all workers."""
         return not v.is_data
 
-    def of_sum(self, eqn: Any, ins: list[Value]) -> list[Terms] | None:
+    def of_sum(self, eqn: Any, ins: list[Value], swaps: bool) -> list[Terms] | None:
         """Return the terms of a ``psum`` over the workers, or ``None``."""
         is_whole = is_psum(eqn) and eqn.params.get("axis_index_groups") is None
         axes = forms.axes_of(eqn) if is_whole else ()

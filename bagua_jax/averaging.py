@@ -50,9 +50,10 @@ from bagua_jax.compressors._sparse import Scatter, residual
 from bagua_jax.compressors.compatibility import Plan, is_stateful
 from bagua_jax.compressors.compatibility import choose_plan as choose_plan
 from bagua_jax.error_feedback import ErrorFeedback, Memory, OwnParts
-from bagua_jax.primitives import AxisName, Errors, _owned
+from bagua_jax.primitives import AxisName, Errors, _casts, _owned
 from bagua_jax.primitives._encoding import encoded
 from bagua_jax.primitives._excess import warn_of_excess
+from bagua_jax.primitives._gathered import MAX_READ_DIRECTLY
 
 __all__ = [
     "Averaging",
@@ -249,11 +250,11 @@ class _Exchange:
             states.append(primitives.worker_local(init(vector), axes))
         return tuple(states)
 
-    def _each_bucket(self, act, layout, tree, errors, codec, key, is_bulky=False):
-        """Apply ``act`` to each bucket with its errors, codec state and key.
+    def _each_bucket(self, act, layout, tree, old, codec, key, **options):
+        """Apply ``act`` to each bucket with its recalled errors, codec state and key.
 
-        Returns the output of ``act`` for each bucket, the errors before and after it,
-        and the codec states.
+        Returns the output of ``act`` for each bucket, the errors after it, and the
+        codec states.
         """
         codecs = codec if self.is_stateful else ((),) * len(layout.buckets)
         if len(codecs) != len(layout.buckets):
@@ -263,7 +264,6 @@ class _Exchange:
                 "vary over different axes than the parameters that `init` saw. Call "
                 "`init` and `update` inside the same shard_map."
             )
-        old: Any = self.memory.recall(errors)
         in_parts = isinstance(old.owner, OwnParts)
         parts = old.owner.buckets if in_parts else (None,) * len(codecs)
 
@@ -279,13 +279,13 @@ class _Exchange:
             padding=self.compressor.facts.padding,
             keys=key,
             extras=extras,
-            is_bulky=is_bulky,
             batched=True,
+            **options,
         )
         sent, worker, owner, codecs = zip(*results, strict=True)
         owner = OwnParts(owner) if in_parts else _owned.unpack(layout, owner, old.owner)
         unsent = Errors(_owned.unpack(layout, worker, old.worker), owner)  # pyright: ignore
-        return sent, (old, unsent), codecs if self.is_stateful else ()
+        return sent, unsent, codecs if self.is_stateful else ()
 
     def _compress(self, x, error, codec, key):
         """Compress a vector with its error; return the payload and the new error."""
@@ -312,16 +312,55 @@ class _Exchange:
                 f"{self.caller}: {self.aggregator.name} takes no weights. Leave them "
                 "out; in a config, write weighting: equal."
             )
-        average = functools.partial(self._average_bucket, weight)
         layout = buckets.plan(tree, self.bucket_bytes, self.axis_name)
         is_bulky = warn_of_excess(
             self.caller, self.compressor, layout, self.axis_name, self.plan
         )
-        means, errors, codec = self._each_bucket(
-            average, layout, tree, errors, codec, key, is_bulky
+        old = self.memory.recall(errors)
+        if self._casts_first(tree, old):
+            mean, unsent = self._average_casts(weight, layout, tree, old, key, is_bulky)
+        else:
+            average = functools.partial(self._average_bucket, weight)
+            means, unsent, codec = self._each_bucket(
+                average, layout, tree, old, codec, key, is_bulky=is_bulky
+            )
+            mean = layout.unpack(means)
+        errors = self.memory.keep(old, unsent, exchanges, key, self.axis_name)
+        return mean, errors, codec
+
+    def _casts_first(self, tree, old) -> bool:
+        """Return whether each leaf can be compressed before the buckets are joined."""
+        if self.aggregator is not None or isinstance(old.worker, _owned.Owned):
+            return False
+        return _casts.can_come_first(self.compressor, self.plan, self.axis_name, tree)
+
+    def _average_casts(self, weight, layout, tree, old, key, is_bulky):
+        """Return the mean of a tree, and the unsent errors; see ``_casts``."""
+        leaves = list(map(jnp.asarray, jax.tree.leaves(tree)))
+        errors = layout._checked_leaves(old.worker) or [None] * len(leaves)
+        sent = [
+            self._compress(x, e, (), None) for x, e in zip(leaves, errors, strict=True)
+        ]
+        bits = layout.structure.unflatten(payload for payload, _, _ in sent)
+
+        def average(bits, worker, owner, codec, key):
+            if owner is not None and self._number_of_owners:
+                self.memory.require_owners(self.caller, self.axis_name)
+            where = {"plan": self.plan, "axis_name": self.axis_name, "weight": weight}
+            mean, owner = _casts.exchange(bits, self.compressor, owner, **where)
+            return mean, worker, owner, codec
+
+        n = primitives.axis_size(self.axis_name)
+        is_stored = self.plan != "all_gather" or n > MAX_READ_DIRECTLY
+        options = {"is_bulky": is_bulky, "_waits": is_stored}
+        means, unsent, _ = self._each_bucket(
+            average, layout, bits, old._replace(worker=None), (), key, **options
         )
-        errors = self.memory.keep(*errors, exchanges, key, self.axis_name)
-        return layout.unpack(means), errors, codec
+        if old.worker is not None:
+            worker = layout.structure.unflatten(error for _, error, _ in sent)
+            unsent = unsent._replace(worker=worker)
+        read = functools.partial(_casts.read, self.compressor)
+        return jax.tree.map(read, layout.unpack(means), tree), unsent
 
     def _average_bucket(self, weight, x, worker, owner, codec, key):
         where = {"axis_name": self.axis_name, "key": key, "weight": weight}
@@ -388,11 +427,12 @@ class _Exchange:
             return payload, error, owner, codec
 
         layout = buckets.plan(tree, self.bucket_bytes)
-        message, errors, codec = self._each_bucket(
-            compress, layout, tree, errors, codec, key
+        old = self.memory.recall(errors)
+        message, unsent, codec = self._each_bucket(
+            compress, layout, tree, old, codec, key
         )
         own_key = jax.random.fold_in(key, worker)
-        return message, self.memory.keep(*errors, exchanges, own_key, None), codec
+        return message, self.memory.keep(old, unsent, exchanges, own_key, None), codec
 
     def mean(self, messages, weights=None, *, like):
         if any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(like)):

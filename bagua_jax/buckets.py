@@ -26,8 +26,8 @@ __dir__ = __all__.copy  # tab completion shows public names only
 
 DEFAULT_BUCKET_BYTES = 10 * 2**20
 """Target size of a bucket: 10 MiB, as in BAGUA."""
-# `_split_vector` treats the parts of a vector as large if they have at least this many
-# elements on average. A default bucket holds at most ten such parts in float32.
+# The parts of a vector are large if they have at least this many elements on average.
+# A default bucket holds at most ten such parts in float32.
 _LARGE_PART_SIZE = 2**18
 
 _Join = Callable[[Sequence[jax.Array]], Any]
@@ -112,8 +112,11 @@ class Layout(NamedTuple):
         if not are_buckets_ordered():  # the step is split into programs at the mark
             return mark(jnp.concatenate(parts))
         # XLA's CPU compiler makes fewer kernels if it joins arrays that are already in
-        # memory. A part that is joined only with empty ones remains the caller's array.
-        joined = jnp.concatenate(materialize(parts, is_private=True))
+        # memory. For large ones the additional pass would cost more.
+        if not _are_large([part.size for part in parts]):
+            parts = materialize(parts, is_private=True)
+        joined = jnp.concatenate(parts)
+        # A part that is joined only with empty ones remains the caller's array.
         is_new = all(part.size < joined.size for part in parts)
         return mark(materialize(joined, is_private=is_new))
 
@@ -204,6 +207,7 @@ class Layout(NamedTuple):
         rotation: _batches.Rotation | None = None,
         is_bulky: bool = False,
         _join: _Join | None = None,  # flat leaves -> what fn gets instead of a vector
+        _waits: bool = True,  # False if results are to be computed inside their readers
     ) -> list[Any]:
         """Apply a function to each bucket, and list its results of any shapes.
 
@@ -243,7 +247,8 @@ class Layout(NamedTuple):
         if not batches:
             results: list[Any] = []
             for k in range(len(self.buckets)):
-                done = results[k - 2] if k > 1 and are_buckets_ordered() else ()
+                waits = _waits and k > 1 and are_buckets_ordered()
+                done = results[k - 2] if waits else ()
                 vectors = [self._concat(xs, k, done, _join) for xs in leaves]
                 results.append(fn(*vectors, *extras[k], **_batches.key_of(keys, k)))
             return results
@@ -265,9 +270,8 @@ class Layout(NamedTuple):
                 is_bulky=is_bulky,
             )
 
-        in_turn = functools.partial(
-            self.collect, once, *trees, keys=keys, extras=extras, _join=_join
-        )
+        options = {"keys": keys, "extras": extras, "_join": _join, "_waits": _waits}
+        in_turn = functools.partial(self.collect, once, *trees, **options)
         return lax.platform_dependent(cpu=in_turn, default=in_batches)
 
     def _kinds(
@@ -286,6 +290,10 @@ class Layout(NamedTuple):
         return self.collect(lambda *xs: fn(xs[-1], *xs[:-1]), *trees, extras=indices)
 
 
+def _are_large(sizes: Sequence[int]) -> bool:
+    return sum(sizes) >= _LARGE_PART_SIZE * len(sizes)
+
+
 def _split_vector(
     vector: jax.Array, sizes: Sequence[int], is_private: bool
 ) -> Sequence[jax.Array]:
@@ -299,7 +307,7 @@ def _split_vector(
     """
     if len(sizes) == 1:
         return [vector]
-    if sum(sizes) >= _LARGE_PART_SIZE * len(sizes):
+    if _are_large(sizes):
         return [*lax.split(vector, sizes)]
     vector = materialize(vector, is_private=is_private)
     if sum(sizes) > np.iinfo(np.int32).max:

@@ -14,6 +14,7 @@ from jax.typing import DTypeLike
 from bagua_jax._internal.arguments import require, require_choice, require_integer
 from bagua_jax._internal.workarounds.fusion import materialize
 from bagua_jax._internal.workarounds.tracing import traced_once
+from bagua_jax.compressors._decoders import InBlocks
 from bagua_jax.compressors.base import (
     Compressor,
     CompressorFacts,
@@ -117,7 +118,8 @@ def _anchored_values(
     With one more number for each block, XLA's GPU compiler would write the result to
     memory instead of computing it inside the optimizer's kernel.
     """
-    anchor, code, down, up = _anchored(low, high, top)
+    # A CPU vectorizes the kernel of the elements only if it need not compute the grid.
+    anchor, code, down, up = materialize(_anchored(low, high, top), is_private=True)
     return anchor + (codes - code) * jnp.where(codes < code, down, up)
 
 
@@ -155,10 +157,8 @@ class _Quantizer:
         low, high = ranges[:, :1], ranges[:, 1:]
         finite = is_finite(low) & is_finite(high)
         low, high = (jnp.where(finite, end, jnp.nan) for end in (low, high))
-        # XLA:CPU vectorizes the grid that keeps zero only in a kernel of its own.
-        apart = materialize if self.keep_zero and len(codes) > 1 else lambda x: x
-        rows = to_values(apart(codes).astype(jnp.float32), low, high, self.max_code)
-        return apart(saturate(rows, dtype))
+        rows = to_values(codes.astype(jnp.float32), low, high, self.max_code)
+        return saturate(rows, dtype)
 
     def compress(
         self, key: jax.Array | None, x: jax.Array, state: tuple[()]
@@ -168,10 +168,14 @@ class _Quantizer:
         codes = joined(codes, x.shape[0])
         return BlockwisePayload(pack(codes, self.max_code + 1), ranges), state
 
-    def decompress(self, payload: BlockwisePayload, like: Any) -> jax.Array:
+    def blocks(self, payload: BlockwisePayload, like: Any) -> jax.Array:
         count = math.prod(like.shape)
         codes = as_rows(unpack(payload.codes, self.max_code + 1, count), self.block)
-        return joined(self.decode(codes, payload.ranges, like.dtype), count)
+        return self.decode(codes, payload.ranges, like.dtype)
+
+    @property
+    def decompress(self) -> InBlocks:
+        return InBlocks(self.blocks)
 
 
 def blockwise(

@@ -8,6 +8,7 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from bagua_jax._internal.workarounds import rounding
+from bagua_jax.compressors._decoders import Widen
 from bagua_jax.compressors._sending import bfloat16_bits
 from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
 
@@ -83,9 +84,6 @@ def cast(dtype: DTypeLike) -> Compressor:
         bits = lax.bitcast_convert_type(x.astype(target), wire)
         return rounding.keep_bits(bits), state
 
-    def decompress(payload, like):
-        return lax.bitcast_convert_type(payload, target).astype(like.dtype)
-
     facts = CompressorFacts(
         name=f"cast({name})",
         unbiased=False,
@@ -97,4 +95,4 @@ def cast(dtype: DTypeLike) -> Compressor:
         range=(float(info.smallest_subnormal), float(info.max)),
     )
     encode = bfloat16_bits if target == jnp.bfloat16 else compress
-    return Compressor(stateless, encode, decompress, facts)
+    return Compressor(stateless, encode, Widen(target, encode), facts)

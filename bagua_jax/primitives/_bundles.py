@@ -18,6 +18,7 @@ from jax import lax
 
 from bagua_jax._internal.precision import wide_dtype
 from bagua_jax.compressors import Compressor, identity, packing
+from bagua_jax.compressors._decoders import InBlocks
 from bagua_jax.compressors.blockwise import BlockwisePayload, _Quantizer
 from bagua_jax.compressors.numerics import joined
 
@@ -164,7 +165,7 @@ def _without_filling(
             jnp.pad(packed, (0, nbytes - packed.size)), ranges
         ), state
 
-    def decompress(payload, like):
+    def decode(payload, like):
         sent = packing.unpack(payload.codes, alphabet, sum(lengths))
         pieces = lax.split(sent, [count * length for count, length in runs])
         blocks = [
@@ -172,9 +173,9 @@ def _without_filling(
             for piece, run in zip(pieces, runs, strict=True)
         ]
         codes = lax.concatenate(blocks, 0).reshape(-1, block)
-        return quantizer.decode(codes, payload.ranges, like.dtype).reshape(-1)
+        return quantizer.decode(codes, payload.ranges, like.dtype)
 
-    return compressor._replace(compress=compress, decompress=decompress)
+    return compressor._replace(compress=compress, decompress=InBlocks(decode))
 
 
 def _runs(lengths: Sequence[int], block: int) -> list[tuple[int, int]]:

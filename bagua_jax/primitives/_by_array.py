@@ -162,4 +162,7 @@ def _exchange(tables: list[jax.Array], form: _Form) -> list[jax.Array]:
     means = [mark(x)[None] for x in map(average, codecs, arrived, parts)]
     gathered = _gather_parts(list(map(encode, codecs, means)), like, form.axes)
     decoded = map(_parts.decode, codecs, gathered, parts)
-    return [narrow(materialize(mark(x)), form.dtype) for x in decoded]
+    return [
+        narrow(materialize(mark(x), is_private=codec is not _bundles.EXACT), form.dtype)
+        for codec, x in zip(codecs, decoded, strict=True)
+    ]

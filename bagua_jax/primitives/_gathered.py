@@ -15,14 +15,22 @@ from bagua_jax._internal.replication import (
     worker_local,
 )
 from bagua_jax._internal.warning import warn
-from bagua_jax._internal.workarounds.fusion import are_buckets_ordered, zeros_after
+from bagua_jax._internal.workarounds.fusion import (
+    are_buckets_ordered,
+    no_fuse,
+    zeros_after,
+)
 from bagua_jax._internal.worker_weights import is_one, of_worker, times_weight
 from bagua_jax.compressors import Compressor, Payload
+from bagua_jax.compressors._decoders import is_cast
 from bagua_jax.compressors._sparse import Scatter
+from bagua_jax.primitives import _parts
 from bagua_jax.primitives._sparse_sums import count_pieces, prefers_loop, sum_entries
 from bagua_jax.primitives.collectives import all_gather, all_weights
 from bagua_jax.primitives.payloads import gather_messages, unpack
 
+MAX_READ_DIRECTLY = 2
+"""The mean of so many casts is not stored: they have no more bytes than it."""
 _MAX_DECODED = 2**25  # elements of dense payloads that accelerators decode at a time
 
 
@@ -62,6 +70,10 @@ def gathered_mean(
         places, values = entries(unpack(messages, payload))
         return sum_entries(places, values.astype(like.dtype), like.size)
 
+    if is_cast(compressor) and n <= _parts.MAX_UNROLLED:
+        part = jax.ShapeDtypeStruct(like.shape, like.dtype)
+        mean = _parts.mean(compressor, gather(payload)[0], part, weights)
+        return mean if n <= MAX_READ_DIRECTLY else no_fuse(mean)
     if loops or (compressor.add is not None and not isinstance(scatter, Scatter)):
         return one_by_one(*gather(payload)) / n
     if isinstance(scatter, Scatter) and may_gather_in_pieces(axis_name):

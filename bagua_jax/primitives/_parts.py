@@ -11,13 +11,15 @@ from jax import lax
 from jax.typing import ArrayLike
 
 from bagua_jax._internal.workarounds.fusion import keep_apart, zeros_after
-from bagua_jax._internal.worker_weights import times_weight
+from bagua_jax._internal.worker_weights import of_worker, times_weight
 from bagua_jax.compressors import Compressor, Payload
+from bagua_jax.compressors._decoders import InBlocks, is_cast
 from bagua_jax.compressors._sparse import Scatter, add_entries, residual
 from bagua_jax.primitives._sparse_sums import late_zeros, prefers_loop, sum_entries
 
 MAX_UNROLLED = 32
 """Loops over workers are unrolled up to this many; longer programs compile slowly."""
+_MAX_FUSED = 8  # decoders of blocks in one kernel
 _MIN_SPARSE = 256  # shorter parts are decoded: that needs fewer kernels
 
 
@@ -61,7 +63,7 @@ def mean(
     """Average the payloads that n workers have sent for one part; [length]."""
     scatter = compressor.decompress
     if not isinstance(scatter, Scatter) or part.size < _MIN_SPARSE:
-        return _mean_of_rows(times_weight(decode(compressor, payloads, part), weights))
+        return total(compressor, payloads, part, weights, is_mean=True)
     places, values = jax.vmap(lambda sent: scatter.entries(sent, part))(payloads)
     values = times_weight(values.astype(part.dtype), weights)
     n = len(places)
@@ -79,12 +81,30 @@ def mean(
     return lax.platform_dependent(places, values, cpu=one_by_one, default=together) / n
 
 
-def _mean_of_rows(rows: jax.Array) -> jax.Array:
-    """Average [n, ...] over n by a chain of additions, unless n is large.
+def total(
+    compressor: Compressor,
+    payloads: Payload,
+    part: jax.ShapeDtypeStruct,
+    weights: ArrayLike = 1.0,
+    *,
+    is_mean: bool = False,
+) -> jax.Array:
+    """Add up or average n payloads in their order; [length].
 
-    On CPU, XLA does not vectorize a sum over the first axis: it is 50 times slower.
+    Few payloads are decoded inside the kernel that adds them.
     """
-    n = rows.shape[0]
-    if n > MAX_UNROLLED:
-        return jnp.mean(rows, axis=0)
-    return functools.reduce(jnp.add, [rows[k] for k in range(n)]) / n
+    decompress = compressor.decompress
+    n = len(jax.tree.leaves(payloads)[0])
+
+    def add(rows):
+        # A CPU does not vectorize a sum over the first axis: it is 50 times slower.
+        result = rows.sum(0) if n > MAX_UNROLLED else functools.reduce(jnp.add, rows)
+        return result / n if is_mean else result
+
+    if is_cast(compressor) and n <= MAX_UNROLLED:  # rows that are stacked stay apart
+        rows = [decompress(row, part) for row in payloads]
+        return add(times_weight(x, of_worker(weights, k)) for k, x in enumerate(rows))
+    if isinstance(decompress, InBlocks) and n <= _MAX_FUSED:
+        blocks = jax.vmap(lambda payload: decompress.blocks(payload, part))(payloads)
+        return decompress.vector(add(times_weight(blocks, weights)), part)
+    return add(times_weight(decode(compressor, payloads, part), weights))

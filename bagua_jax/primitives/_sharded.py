@@ -20,7 +20,7 @@ from bagua_jax._internal.replication import axis_size
 from bagua_jax._internal.workarounds import ties
 from bagua_jax._internal.workarounds.tracing import inline
 from bagua_jax.compressors import Compressor
-from bagua_jax.primitives import _bundles, _two_workers, collectives
+from bagua_jax.primitives import _bundles, _parts, _two_workers, collectives
 from bagua_jax.primitives._bundles import Bundle
 from bagua_jax.primitives.payloads import narrow, pack, row_of, unpack, wide_dtype
 from bagua_jax.primitives.shards import pad
@@ -156,15 +156,17 @@ def _sum_far(
     ]
     salt = lax.axis_index(far) if far else 0
     if axis_size(far) == 2 and all(far[0] in other for other in others):
-        both = _compressed_hop(_collect(far), tables, bundles, gates[0], salt)
-        sums = [x.astype(wide_dtype(x)).reshape(2, 2, -1).sum(0) for x in both]
-        rows = list(map(narrow, sums, dtypes))
+        both = _compressed_hop(
+            _collect(far), tables, bundles, gates[0], salt, _add_pairs
+        )
+        rows = list(map(narrow, both, dtypes))
         rows = _compressed_hop(lambda codes: codes, rows, bundles, jnp.zeros([]))
         return list(map(narrow, rows, dtypes))
     if far:
         swap = functools.partial(_all_to_all, axis=far[0] if len(far) == 1 else far)
-        tables = _compressed_hop(swap, tables, bundles, gates[0], salt)
-    sums = [x.astype(wide_dtype(x)).sum(0) for x in tables]
+        sums = _compressed_hop(swap, tables, bundles, gates[0], salt, _add)
+    else:
+        sums = [x[0].astype(wide_dtype(x)) for x in tables]
     rows = [narrow(x, dtype)[None] for x, dtype in zip(sums, dtypes, strict=True)]
     return _gather_far(rows, bundles, others, far, gates[1])
 
@@ -251,20 +253,34 @@ def _exact_hop(
     return arrays
 
 
+_decode = inline(_parts.decode, static_argnums=(0, 2))
+_add = inline(_parts.total, static_argnums=(0, 2))
+
+
+@functools.partial(inline, static_argnums=(0, 2))
+def _add_pairs(
+    compressor: Compressor, payloads: Any, part: jax.ShapeDtypeStruct
+) -> jax.Array:
+    """Add the two rows of one worker to those of the other: [4, ...] -> [2, length]."""
+    pairs = jax.tree.map(lambda x: x.reshape(2, 2, *x.shape[1:]), payloads)
+    return jax.vmap(lambda pair: _parts.total(compressor, pair, part), 1)(pairs)
+
+
 def _compressed_hop(
     collective: Callable[[jax.Array], jax.Array],
     tables: list[jax.Array],
     bundles: Sequence[Bundle],
     gate: jax.Array,
     salt: Any = 0,
+    read: Callable[[Compressor, Any, jax.ShapeDtypeStruct], jax.Array] = _decode,
 ) -> list[jax.Array]:
-    """Encode each row of some matrices, send all as one message, and decode them."""
+    """Encode each row of some matrices, send all as one message, and read them."""
     chosen = [(b.compressor, x) for b, x in zip(bundles, tables, strict=True)]
     payloads = [_encode(codec, table, salt) for codec, table in chosen]
     message = ties.held(gate, collective(pack(payloads)))
     arrived = unpack(message, jax.eval_shape(row_of, payloads))
     return [
-        _decode(codec, payload, table.shape[1], wide_dtype(table))
+        read(codec, payload, jax.ShapeDtypeStruct(table.shape[1:], wide_dtype(table)))
         for (codec, table), payload in zip(chosen, arrived, strict=True)
     ]
 
@@ -286,11 +302,3 @@ def _encode(compressor: Compressor, table: jax.Array, salt: Any) -> Any:
         return compressor.compress(jax.random.fold_in(key, 0), row, ())[0]
 
     return jax.vmap(encode)(table)
-
-
-@functools.partial(inline, static_argnums=(0, 2, 3))
-def _decode(
-    compressor: Compressor, payloads: Any, length: int, dtype: Any
-) -> jax.Array:
-    like = jax.ShapeDtypeStruct((length,), dtype)
-    return jax.vmap(lambda payload: compressor.decompress(payload, like))(payloads)

@@ -23,11 +23,14 @@ _OVERSHOOT = 1 + 1 / 16  # decoded 8-bit values may exceed the maximum by this f
 def pack(payload: Payload) -> jax.Array:
     """Pack k payloads, whose leaves are [k, ...], into k rows of bytes.
 
-    A payload with a single leaf is returned as is.
+    A payload with a single leaf is returned as is. Leaves that are all uint16 are
+    joined as they are, because a CPU takes a pass to turn them into bytes.
     """
     leaves = jax.tree.leaves(payload)
     if len(leaves) == 1:
         return leaves[0]
+    if all(leaf.dtype == jnp.uint16 for leaf in leaves):
+        return jnp.concatenate([leaf.reshape(len(leaf), -1) for leaf in leaves], axis=1)
 
     def as_bytes(leaf):
         leaf = leaf.astype(jnp.uint8) if leaf.dtype == bool else leaf
@@ -44,7 +47,7 @@ def unpack(message: jax.Array, like: Payload) -> Payload:
         return jax.tree.unflatten(structure, [message])
     out, start = [], 0
     for leaf in leaves:
-        width = leaf.dtype.itemsize
+        width = leaf.dtype.itemsize // message.dtype.itemsize
         size = int(np.prod(leaf.shape)) * width
         raw = message[:, start : start + size]
         start += size

@@ -166,28 +166,58 @@ def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1
     length = -(-total // n)
     part = jax.ShapeDtypeStruct((length,), wide_dtype(x))
     require_stateless(compressor, part, "c_lp_s")
-    index = lax.axis_index(axis)
     if key is not None:
         to_owners, to_all = jax.random.split(worker_key(key, axis))
     else:
         to_owners = to_all = None
-
-    def encode(parts, key):
-        keys = None if key is None else jax.random.split(key, parts.shape[0])
-        compress = lambda k, v: encoded(compressor, k, v)[0]  # noqa: E731
-        return jax.vmap(compress, in_axes=(None if keys is None else 0, 0))(keys, parts)
 
     corrected = x.astype(part.dtype)
     if errors.worker is not None:
         corrected = corrected + errors.worker
     if n * length != total:
         corrected = mark(pad(corrected, n * length, padding))
-    payload = encode(corrected.reshape(n, length), to_owners)
-    like = jax.eval_shape(row_of, payload)
+    payload = _encode_rows(compressor, corrected.reshape(n, length), to_owners)
     if errors.worker is not None:
         unsent = _parts.unsent(compressor, corrected.reshape(n, length), payload)
         errors = errors._replace(worker=materialize(unsent).reshape(-1)[:total])
         payload = keep_apart(payload)
+
+    gathered, owner = _through_owners(
+        payload, compressor, errors.owner, x, axis_name, to_all, weight
+    )
+    decoded = mark(_parts.decode(compressor, gathered, part))
+    decoded = materialize(decoded, is_private=True)
+    return decoded.reshape(-1, n * length)[:, :total], errors._replace(owner=owner)
+
+
+def _encode_rows(
+    compressor: Compressor, rows: jax.Array, key: jax.Array | None
+) -> Payload:
+    keys = None if key is None else jax.random.split(key, rows.shape[0])
+    compress = lambda k, v: encoded(compressor, k, v)[0]  # noqa: E731
+    return jax.vmap(compress, in_axes=(None if keys is None else 0, 0))(keys, rows)
+
+
+def _through_owners(
+    payload: Payload,
+    compressor: Compressor,
+    error: jax.Array | None,
+    x: Any,
+    axis_name: AxisName,
+    key: jax.Array | None,
+    weight: ArrayLike,
+) -> tuple[Payload, jax.Array | None]:
+    """Send the payloads [n, ...] of a vector like x to their owners, who average them.
+
+    Returns:
+        The payloads of the means of all parts, and the new error of this owner.
+    """
+    axis, padding = peer_axis(axis_name), compressor.facts.padding
+    n, total = axis_size(axis), x.shape[0]
+    length = -(-total // n)
+    part = jax.ShapeDtypeStruct((length,), wide_dtype(x))
+    index = lax.axis_index(axis)
+    like = jax.eval_shape(row_of, payload)
 
     message = pack(payload)
     if len(axis_names(axis_name)) == 1:
@@ -195,26 +225,21 @@ def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1
         _warn_if_flat(n, total, x.dtype.itemsize, nbytes, compressor.facts.name)
     arrived = unpack(all_to_all(message, axis), like)
     mean = _parts.mean(compressor, arrived, part, all_weights(weight, axis))
-    is_part = errors.owner is not None and errors.owner.shape == (length,) != (total,)
-    if errors.owner is not None:
-        owner = errors.owner
-        mean += owner if is_part else take_part(owner, index, length, n, padding)
+    is_part = error is not None and error.shape == (length,) != (total,)
+    if error is not None:
+        mean += error if is_part else take_part(error, index, length, n, padding)
     mean = mark(zero_padding(mean, index, n, total, padding))
-    if errors.owner is None:  # otherwise its two stored forms would round differently
-        mean = materialize(mean)
-    payload = encode(mean[None], to_all)
-    if errors.owner is not None:
+    if error is None:  # otherwise its two stored forms would round differently
+        mean = materialize(mean, is_private=n > 1)
+    payload = _encode_rows(compressor, mean[None], key)
+    if error is not None:
         unsent = _parts.unsent(compressor, mean, payload)
         if is_part:
-            unsent = restore_padding(unsent, index, n, total, padding)
+            error = restore_padding(unsent, index, n, total, padding)
         else:
-            unsent = put_part(unsent, index, total, n)
-        errors = errors._replace(owner=unsent)
+            error = put_part(unsent, index, total, n)
         payload = keep_apart(payload)
-
-    gathered = _gather_parts(payload, like, axis_name)
-    decoded = materialize(mark(_parts.decode(compressor, gathered, part)))
-    return decoded.reshape(-1, n * length)[:, :total], errors
+    return _gather_parts(payload, like, axis_name), error
 
 
 def _gather_parts(payload: Payload, like: Payload, axis_name: AxisName) -> Payload:

@@ -18,6 +18,7 @@ from jax import lax
 
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.workarounds import ties
+from bagua_jax._internal.workarounds.fusion import materialize
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _sharded
 from bagua_jax.primitives.payloads import narrow
@@ -53,10 +54,8 @@ class _Blocks(NamedTuple):
     permutation: tuple[int, ...]
 
     @classmethod
-    def of(
-        cls, grid: Grid, shape: tuple[int, ...], layout: Layout, order: Any = None
-    ) -> "_Blocks":
-        """Describe an array; ``order`` sorts its dimensions inside the vector."""
+    def of(cls, grid: Grid, shape: tuple[int, ...], layout: Layout) -> "_Blocks":
+        """Describe an array."""
         grid, layout = grid.with_nodes(layout)
         layout = tuple(
             ()
@@ -71,10 +70,14 @@ class _Blocks(NamedTuple):
             rests.append(len(names) - 1)
         owners = tuple(a for a in grid.axes if a in names)
         others = tuple(a for a in names if a and a not in owners)
-        if order is not None:
-            rests = [rests[dim] for dim in np.argsort(order, stable=True)]
         permutation = (*map(names.index, (*owners, *others)), *rests)
         return cls(shape, layout, owners, others, (*factors,), (*names,), permutation)
+
+    @property
+    def is_transposed(self) -> bool:
+        """Whether cutting the array into blocks moves its elements."""
+        moved = [d for d in self.permutation if self.factors[d] > 1]
+        return moved != sorted(moved)
 
     def layouts(self, is_whole: bool) -> tuple[Layout, Layout, Layout]:
         """Return the layouts of the array, its factors and its blocks.
@@ -159,6 +162,12 @@ class Codecs:
                 x.reshape(*x.shape[1 : 1 + len(own)], -1)
                 for x, own in zip(blocks, owners, strict=True)
             ]
+            # A CPU would transpose again in each kernel of the encoder, and vectorize
+            # none of them.
+            blocks = [
+                materialize(x) if form.is_transposed else x
+                for x, form in zip(blocks, forms, strict=True)
+            ]
             return _sharded.scatter_sum(blocks, owners, compressor, *_hops(grid), gates)
 
         def send(places, parts, gates):
@@ -199,9 +208,13 @@ class Codecs:
         """Gather weights that have the same compressor, with one message."""
         grid, compressor = self.grid.with_nodes()[0], weights[0].codec
         assert compressor is not None
+        # A transposed view travels as its parameter does. So it gets the same codes,
+        # and the product that reads it can take over the transposition.
+        orders = [np.argsort(weight.order, stable=True).tolist() for weight in weights]
+        xs = list(map(jnp.transpose, xs, orders))
         all_forms = [
-            _Blocks.of(self.grid, x.shape, weight.layout, weight.order)
-            for x, weight in zip(xs, weights, strict=True)
+            _Blocks.of(self.grid, x.shape, tuple(weight.layout[dim] for dim in order))
+            for x, weight, order in zip(xs, weights, orders, strict=True)
         ]
 
         def on_worker(forms, shards, gates):
@@ -226,7 +239,11 @@ class Codecs:
             return [form.join(grid, x, True) for form, x in pairs], *tokens
 
         with jax.named_scope(SCOPE):
-            return messages.message(messages.FETCH, fetch, xs)
+            whole = messages.message(messages.FETCH, fetch, xs)
+        return [
+            jnp.transpose(x, np.argsort(order).tolist())
+            for x, order in zip(whole, orders, strict=True)
+        ]
 
     def probe(
         self, x: jax.Array, rows: Rows | None, is_result: bool = False

@@ -40,3 +40,19 @@ def declare(transform: T, share: float, shared_range: int = 0) -> T:
 def declared(transform: Any) -> PlainMean | None:
     """Return the mark of a transform, or ``None``."""
     return getattr(getattr(transform, "update", None), "_plain_mean", None)
+
+
+def is_exact(transform: Any) -> bool:
+    """Return whether a transform is marked as the exact mean."""
+    return declared(transform) == PlainMean(1.0)
+
+
+def declare_nothing_hidden(transform: T) -> T:
+    """Mark a transform whose result is only finite if all workers' gradients are."""
+    transform.update._hides_nothing = True  # type: ignore[attr-defined]
+    return transform
+
+
+def hides_nothing(transform: Any) -> bool:
+    """Return whether a transform has that mark. A guard then reads only its result."""
+    return getattr(transform.update, "_hides_nothing", False)

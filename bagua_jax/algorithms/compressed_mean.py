@@ -14,6 +14,7 @@ from bagua_jax.aggregators import Aggregator
 from bagua_jax.algorithms import gradients
 from bagua_jax.averaging import Averaging, Plan, averaging
 from bagua_jax.compressors import Compressor, compatibility
+from bagua_jax.compressors._decoders import is_cast
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.error_feedback import ErrorFeedback, Memory
 from bagua_jax.primitives import AxisName, Errors
@@ -206,4 +207,6 @@ def _transform(
     tx = gradients.transform(caller, init, step, axis_name, bucket_bytes)
     if aggregator is not None or compatibility.is_stateful(compressor):
         return tx
+    if is_cast(compressor):
+        tx = plain_means.declare_nothing_hidden(tx)
     return plain_means.declare(tx, plain_means.share_of(compressor))

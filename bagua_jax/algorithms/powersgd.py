@@ -9,9 +9,10 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, primitives, resizing
-from bagua_jax._internal import checks, precision, warning
+from bagua_jax._internal import checks, plain_means, precision, warning
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax._internal.workarounds.decompositions import qr
+from bagua_jax._internal.workarounds.fusion import materialize
 from bagua_jax._internal.workarounds.products import (
     low_rank_product,
     matmul,
@@ -269,6 +270,8 @@ def powersgd(
                 jnp.stack([(leaves[i] + errors[i]).reshape(shape) for i in group])
                 for (shape, *_), group in groups.items()
             ]
+            # Otherwise a CPU adds again for the new error, and then copies that.
+            corrected = [materialize(m, is_private=True) for m in corrected]
             old = [jnp.stack([bases[i] for i in group]) for group in groups.values()]
             rest = [i for i in range(len(leaves)) if i not in compressed]
             products = [matmul(m, q) for m, q in zip(corrected, old, strict=True)]
@@ -303,7 +306,8 @@ def powersgd(
         bases, errors = structure.unflatten(bases), structure.unflatten(errors)
         return structure.unflatten(mean), PowerSGDState(count, bases, errors)
 
-    return gradients.transform(caller, init, step, axis_name)
+    tx = gradients.transform(caller, init, step, axis_name)
+    return plain_means.declare_nothing_hidden(tx)
 
 
 def _unit_columns(right: jax.Array, old: jax.Array) -> jax.Array:

@@ -32,7 +32,7 @@ def fitted(
         if not isinstance(tx, optax.GradientTransformation):
             return tx
         axis_name = kwargs.get("axis_name", ())
-        is_exact = plain_means.declared(tx) == plain_means.PlainMean(1.0)
+        is_exact = plain_means.is_exact(tx)
         algorithm = place.Algorithm(
             factory.__name__, placement, axis_name, takes_updates, is_exact
         )

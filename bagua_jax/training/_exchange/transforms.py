@@ -14,10 +14,11 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives, processes, resizing
-from bagua_jax._internal import debugging, jaxprs, placeholders
+from bagua_jax._internal import debugging, jaxprs, placeholders, plain_means
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.precision import wide_dtype
+from bagua_jax._internal.workarounds.fusion import no_fuse
 from bagua_jax.compressors import Compressor, numerics
 from bagua_jax.entries import REGISTRY
 from bagua_jax.primitives import _owned
@@ -380,37 +381,53 @@ def average(
     old = plan.from_dict(held, grid.n, lambda x: _own_row(grid, x), error)
 
     scale = None if loss_scale is None or not plan.names else jnp.asarray(loss_scale)
+    # The parts add up to the gradient, and an algorithm averages. An encoder multiplies
+    # them by n as it reads them. The exact mean has none, so its reader multiplies.
+    is_exact = not plan.names and plain_means.is_exact(exchange)
 
     def as_gradient(t: Terms) -> jax.Array:
         # n times a part may overflow float16. State is kept in float32 or wider.
         parts = t.as_sent()
         is_narrow = parts.dtype == jnp.bfloat16 and not plan.names
-        parts = grid.n * parts.astype(parts.dtype if is_narrow else wide_dtype(parts))
+        parts = parts.astype(parts.dtype if is_narrow else wide_dtype(parts))
+        parts = parts if is_exact else grid.n * parts
         return parts if scale is None else parts / scale.astype(parts.dtype)
 
     def step(old, grads, params):
         means, new = exchange.update(grads, old, params)
         if not plan.names:
-            return new, means
-        # A trainer that skips an overflow cannot undo this state, so keep the old one.
-        flags = list(map(numerics.all_finite, jax.tree.leaves((grads, means))))
+            return new, means, True
+        checked = means if plain_means.hides_nothing(exchange) else (grads, means)
+        flags = list(map(numerics.all_finite, jax.tree.leaves(checked)))
         is_finite = primitives.all_true(flags, axis_name=workers.axis_name)
-        new = jax.tree.map(lambda a, b: jnp.where(is_finite, a, b), new, old)
-        return new, jax.tree.map(lambda x: jnp.where(is_finite, x, jnp.nan), means)
+        # Otherwise each kernel that reads the flag would combine all flags again.
+        return new, means, no_fuse(is_finite)
 
     stacks = jax.tree.map(lambda _: workers.spec, plan.types)
-    out_specs = stacks, jax.tree.map(lambda _: P(), params)
+    out_specs = stacks, jax.tree.map(lambda _: P(), params), P()
     program = workers.program(step, (plan.specs, workers.spec, P()), out_specs)
     watch = discarded.Watch(trees.names(params), jax.tree.leaves(params), caller)
     with jax.named_scope(SCOPE):
         grads = list(map(as_gradient, terms))
         if grid.mesh is not None and grid.n > 1:
             grads = watch.inputs(grads)
-        new, means = debugging.watched(program)(old, structure.unflatten(grads), params)
+        grads = structure.unflatten(grads)
+        new, means, is_finite = debugging.watched(program)(old, grads, params)
+        new = plan.to_dict(new)
+        if new:
+            # A trainer that skips an overflow cannot undo this state, so keep the old
+            # one. Inside the program, without the workers' axis, CPUs would copy it.
+            new = {
+                k: jnp.where(is_finite, x, held[k].astype(x.dtype))
+                for k, x in new.items()
+            }
+            means = jax.tree.map(lambda x: jnp.where(is_finite, x, jnp.nan), means)
     means = watch.results(jax.tree.leaves(means))
+    if is_exact:
+        means = [grid.n * x.astype(wide_dtype(x)) for x in means]
     if scale is not None:
         means = [x * scale.astype(x.dtype) for x in means]
-    new = {name: grid.place(x) for name, x in plan.to_dict(new).items()}
+    new = {name: grid.place(x) for name, x in new.items()}
     for name in filter(lambda name: _is_cell(cells[name]), new):
         cells[name][...] = new[name]
     return means, held | new

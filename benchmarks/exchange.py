@@ -1,10 +1,15 @@
 """What `exchange=` saves and costs, against the plain step.
 
-    python -m benchmarks.exchange costs   # four CPU devices: bytes, memory and times
-    python -m benchmarks.exchange h100    # FSDP, compiled for eight H100; no GPU needed
-    python -m benchmarks.exchange loss    # the loss of compressed FSDP, simulated
+    python -m benchmarks.exchange PART
 
-Each part prints a table, and stores it in `benchmarks/results/exchange.json`.
+    overhead  what an exchange adds to a step, between two processes; 25 minutes
+    costs     four CPU devices: bytes, memory and times
+    traffic   memory traffic next to a chain's, compiled for eight H100; no GPU needed
+    h100      FSDP, compiled for eight H100
+    loss      the loss of compressed FSDP, simulated
+
+Each part prints a table, and stores it in `benchmarks/results/exchange.json`. With
+`--decoder` or `--only`, `overhead` only prints.
 """
 
 import argparse
@@ -12,6 +17,7 @@ import functools
 import json
 import statistics
 import time
+import warnings
 from pathlib import Path
 
 import jax
@@ -28,6 +34,8 @@ from bagua_jax.algorithms import bytegrad, gradient_allreduce
 from bagua_jax.compressors import blockwise, identity
 from bagua_jax.experiments.runs._processes.machine import processor
 from bagua_jax.experiments.tasks import gpt, text
+from bagua_jax.planning import _kernels
+from benchmarks import _overhead
 from benchmarks.models import convolutions, decoder
 
 RESULTS = Path(__file__).parent / "results" / "exchange.json"
@@ -110,6 +118,66 @@ def costs(steps: int = 15) -> list[dict]:
                 }
             )
     return rows
+
+
+def overhead(decoder: list[int] | None = None, only: list[str] | None = None):
+    """Time decoders of distilgpt2's shape, and of a width that is a power of two."""
+    shapes = [(6, 768)] if decoder is None else [decoder]
+    shapes += [(4, 1024), (4, 1024, True)] if decoder is None else [[*decoder, True]]
+    decoders = [_overhead.Decoder(*shape) for shape in shapes]
+    return _overhead.measure(decoders, only or _overhead.CASES)
+
+
+def traffic(width: int = 2048, layers: int = 3) -> list[dict]:
+    """Count the bytes per parameter that the kernels of a step with AdamW move."""
+    workers = bagua_jax.Workers.abstract(8, "data")
+    mesh, tx = workers.mesh, optax.adamw(1e-4)
+    pair = (width, 4 * width), (4 * width, width)
+    params = [[jax.ShapeDtypeStruct(shape, "float32") for shape in pair]] * layers
+    size = sum(x.size for x in jax.tree.leaves(params))
+
+    def loss_fn(params, x):
+        for up, down in params:
+            x += jax.nn.gelu(x @ up) @ down
+        return jnp.mean(x**2)
+
+    def placed(tree, *spec):
+        sharding = NamedSharding(mesh, P(*spec))
+        return jax.tree.map(lambda x: x.update(sharding=sharding), tree)
+
+    def count(exchange, is_chain):
+        def step(state, x):
+            params, moments, kept = state
+            if is_chain:
+                grads, kept = exchange.update(jax.grad(loss_fn)(params, x), kept)
+            else:
+                take = bagua_jax.grad(loss_fn, workers, exchange=exchange, state=kept)
+                grads, kept = take(params, x)
+            updates, moments = tx.update(grads, moments, params)
+            return optax.apply_updates(params, updates), moments, kept
+
+        if is_chain:
+            kept = placed(jax.eval_shape(exchange.init, params))
+            specs = {"in_specs": (P(), P("data")), "out_specs": P()}
+            step = jax.shard_map(step, mesh=mesh, check_vma=False, **specs)
+        else:
+            make = functools.partial(bagua_jax.exchange_state, exchange, workers)
+            kept = placed(jax.eval_shape(make, params), "data")
+        state = placed(params), placed(jax.eval_shape(tx.init, params)), kept
+        x = placed(jax.ShapeDtypeStruct((8, 128, width), "float32"), "data")
+        traced = jax.jit(step, donate_argnums=0).trace(state, x)
+        lowered = traced.lower(lowering_platforms=("cuda",))
+        compiled = planning.compile_lowered(lowered, planning.Cluster.parse("8:h100"))
+        return _kernels.traffic(_kernels.kernels(compiled.hlo)) / size
+
+    feedback = bytegrad(axis_name="data", error_feedback="both")
+    exchanges = _overhead.ALGORITHMS | {'bytegrad(error_feedback="both")': feedback}
+    with jax.sharding.use_abstract_mesh(mesh), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*has its own state")
+        return [
+            {"exchange": name, "exchange=": count(x, False), "chain": count(x, True)}
+            for name, x in track(exchanges.items(), "compiling")
+        ]
 
 
 def language_loss(model: gpt.GPT, run=gpt.recomputed):
@@ -223,21 +291,33 @@ def loss(steps: int = 400, seeds: int = 3) -> list[dict]:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (costs, h100, loss)}
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("part", choices=parts, nargs="?", default="costs")
-    part = parser.parse_args().part
+    parts = {part.__name__: part for part in (overhead, costs, traffic, h100, loss)}
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("part", choices=parts, nargs="?", default="costs")
+    add("--decoder", nargs=2, type=int, metavar=("LAYERS", "WIDTH"), help="another one")
+    add("--only", nargs="+", choices=_overhead.CASES, metavar="EXCHANGE")
+    options = {k: x for k, x in vars(parser.parse_args()).items() if x is not None}
+    part = options.pop("part")
+    if options and part != "overhead":
+        parser.error("--decoder and --only belong to the part overhead.")
+    if options.get("decoder", [0, 0])[1] % _overhead.HEAD:
+        parser.error(f"the width must be a multiple of {_overhead.HEAD}.")
     jax.config.update("jax_platforms", "cpu")
     jax.config.update("jax_num_cpu_devices", 4)
     jax.config.update("jax_enable_compilation_cache", False)
     rows = [
         {k: x if isinstance(x, str) else round(float(x), 4) for k, x in row.items()}
-        for row in parts[part]()
+        for row in parts[part](**options)
     ]
     print("|", " | ".join(rows[0]), "|\n" + "|---" * len(rows[0]) + "|")
     for row in rows:
         cells = (x if isinstance(x, str) else f"{x:.3f}" for x in row.values())
         print("|", " | ".join(cells), "|")
+    if options:
+        return
     stored = json.loads(RESULTS.read_text("utf-8")) if RESULTS.exists() else {}
     stored[part] = {"machine": processor(), "jax": jax.__version__, "rows": rows}
     RESULTS.write_text(json.dumps(stored, indent=1) + "\n", "utf-8")

@@ -18,9 +18,13 @@ A case that is still above DDP's last loss continues, up to a limit of steps. Th
 is the workers' mean, evaluated only at the ends of rounds. The time to a loss is its
 number of steps, interpolated between evaluations, times the median step time.
 
+PyTorch's float16 hook also takes turns with each exchange of whole gradients.
+
 Each pair is stored when it ends. Repeat the command until it prints "complete"; it then
-writes the figures. To measure a pair again, pass --cases and --again. Exits with status
-1 if an exact case does not have DDP's losses, and 77 if namespaces are not allowed.
+writes the figures. To measure a pair again, pass --cases and --again. With --again
+times alone, all times start anew, also on another machine, and the losses stay. Exits
+with status 1 if an exact case does not have DDP's losses, and 77 if namespaces are
+not allowed.
 """
 
 import argparse
@@ -74,6 +78,14 @@ def worker_of(case: str) -> str:
     return "gpt2.streaming" if case == "torchft" else "gpt2.theirs"
 
 
+def cases_of(pair: Pair) -> tuple[str, ...]:
+    """Return the cases that take turns in the run of a pair."""
+    if is_background(pair[0]):
+        return (*pair, "alone")
+    has_hook = pair[0] in report.GRADIENTS and report.HOOK not in pair
+    return (*pair, report.HOOK) if has_hook else pair
+
+
 def networks_of(pair: Pair) -> tuple[str, ...]:
     """Return the networks on which a pair is timed."""
     return (report.HOME,) if pair == report.HOME_PAIR else report.NETWORKS
@@ -96,7 +108,9 @@ def estimate(pair: Pair, facts: dict, settings: problem.Settings) -> float:
         return START_SECONDS
     rates = [lab.NETWORKS[name].rate or math.inf for name in networks_of(pair)]
     exchanges = settings.repeats * sum(32e-6 * facts["parameters"] / r for r in rates)
-    return START_SECONDS + len(pair) * (settings.most_steps * step + exchanges)
+    return START_SECONDS + len(cases_of(pair)) * (
+        settings.most_steps * step + exchanges
+    )
 
 
 class Training:
@@ -179,7 +193,7 @@ def run(pair: Pair, facts: dict, settings: problem.Settings, console: Console) -
     there = lab.Lab(problem.WORKERS, lab.NETWORKS[first])
     with there, tempfile.TemporaryFile("a+b") as log:
         trainings = {}
-        for case in (*pair, *["alone"] * is_background(pair[0])):
+        for case in cases_of(pair):
             side = Side(there, worker_of(case), log)
             evaluates = (
                 pair in report.PAIRS and case in pair and case not in facts["curves"]
@@ -187,7 +201,7 @@ def run(pair: Pair, facts: dict, settings: problem.Settings, console: Console) -
             trainings[case] = one = Training(
                 case, side, there, settings, console, evaluates
             )
-            if case not in pair:
+            if case == "alone" and case not in pair:
                 one.turn = ALONE_STEPS
             if is_background(case):
                 one.finish(report.last_loss(facts, "ddp"))
@@ -285,6 +299,8 @@ def main() -> int:
     facts: dict[str, Any] = same | {"times": {}, "curves": {}, "predicted": {}}
     if arguments.out.exists():
         facts = json.loads(arguments.out.read_text())
+    if arguments.again == "times" and arguments.cases == CASES and arguments.minutes:
+        facts |= {"machine": same["machine"], "times": {}}
     for name, now in same.items():
         # PyTorch's build for CPUs counts as the same; each pair stores its own.
         if arguments.minutes and _release(facts[name]) != _release(now):

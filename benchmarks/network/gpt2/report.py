@@ -40,6 +40,8 @@ BARS = {
     "background_exact": "bagua_jax: streaming DiLoCo",
     "background_4bit": "bagua_jax: the same with 4 bits",
 }
+# Our exchanges of whole gradients are also compared with PyTorch's fastest at 1 Gbit/s.
+GRADIENTS, HOOK = ("exact", "bfloat16", "bytegrad", "powersgd"), "ddp_fp16"
 COMPRESSED_FSDP = ("fsdp_8bit", "fsdp2_bf16")
 # These cases compute DDP's losses. Their first evaluations are checked against DDP's,
 # and then DDP's curve is used for them.
@@ -141,6 +143,9 @@ def goals(facts: dict) -> list[Goal]:
                 one, other = (statistics.median(cases[c]["seconds"]) for c in pair)
                 most = 0.6 if (network, pair) == ("100mbit", COMPRESSED_FSDP) else 1.0
                 found.append(Goal(network, f"step: {key(pair)}", one / other, most))
+                if pair[0] == "powersgd" and HOOK in cases:
+                    ratio = one / statistics.median(cases[HOOK]["seconds"])
+                    found.append(Goal(network, f"step: powersgd / {HOOK}", ratio, 1.0))
         # A best case is only known after all cases have run.
         if all(key(p) in times and curve(facts, c) for p in PAIRS for c in p):
             best = []

@@ -226,6 +226,13 @@ def test_imports_between_the_rooms_of_experiments_point_down():
     assert {a: w for a, w in arrows.items() if floor[a[0]] >= floor[a[1]]} == {}
 
 
+def test_the_clock_has_one_door_to_the_costs():
+    costs = "bagua_jax.experiments.runs._accounting"
+    clock = [m for m in MODULES if m.startswith("bagua_jax.experiments.runs._clock")]
+    used = {name for m in clock for _, name in _uses_of(m) if name.startswith(costs)}
+    assert used == {f"{costs}.counted.Costs"}
+
+
 def test_modules_of_experiments_import_each_other_without_a_cycle():
     modules = [m for m in MODULES if _layer(m) == 2]
     packages = {m for m in modules if MODULES[m].name == "__init__.py"}

@@ -2,7 +2,7 @@
 
 No other package knows the keys under which a summary stores them. The entrances are:
 
-- :class:`.counted.Costs` counts, before and after training.
+- :class:`.counted.Costs` counts, before and after training, also for a clock.
 - :mod:`.totals` gives each cost of a finished run up to any step.
 - :mod:`.messages` gives the collectives of a finished run, for predicted times.
 

@@ -56,6 +56,14 @@ class Costs:
         """
         return links.work_facts(self._cohort, self.task, self._params, counts)
 
+    def trace(self, *, may_share: bool = True) -> links.Trace:
+        """Return the traced step of the algorithm.
+
+        A shared trace has the bytes of any seed, but not its graphs or own periods.
+        """
+        make = links.shared_trace if may_share else links.Trace
+        return make(self._cohort, self.task, self._params)
+
     def link_parts(self) -> dict[str, Any]:
         """Return the ``link_parts`` that the run's summary will have."""
         run = _building.endless(self.run)

@@ -50,7 +50,7 @@ class Counted:
 
 
 # The runs of a sweep share them.
-_traces: dict[Any, "_Trace"] = _caches.new()
+_traces: dict[Any, "Trace"] = _caches.new()
 _timetables: dict[Any, Counted | None] = _caches.new()
 
 
@@ -77,7 +77,7 @@ def link_facts(
         UserWarning: if a value is unknown.
     """
     facts = {}
-    steps = _trace(run, task, params).stated
+    steps = shared_trace(run, task, params).stated
     for prefix, step in zip(("", "warmup_"), steps, strict=True):
         facts[f"{prefix}uplink_bytes_per_worker"] = step.links.uplink
         facts[f"{prefix}downlink_bytes_per_worker"] = step.links.downlink
@@ -110,7 +110,7 @@ def expected(run: Run, task: Task, params: Any, counts: Sequence[int]) -> list[s
     if found := timetable(run, task, params):
         kinds = np.unique(found.table.order[counts])
         return sorted({cost for kind in kinds for cost in found.expected[kind]})
-    trace = _trace(run, task, params)
+    trace = shared_trace(run, task, params)
     return trace.expected(Taken(), trace.stated[0])
 
 
@@ -144,7 +144,7 @@ def work_facts(
     Warns:
         UserWarning: if a value is unknown. It is then ``None``.
     """
-    later, first = _trace(run, task, params).stated
+    later, first = shared_trace(run, task, params).stated
     for sentence in later.unknown:
         warning.warn(f"{run.label}: {sentence}")
     steps = steps or range(run.steps)
@@ -171,14 +171,14 @@ def timetable(run: Run, task: Task, params: Any) -> Counted | None:
     Warns:
         UserWarning: if the algorithm's counters cannot run alone.
     """
-    trace = _trace(run, task, params)
+    trace = shared_trace(run, task, params)
     if run.steps > _MAX_STEPS or not trace.forks:
         return None
     # A user's method may choose its periods by the learning rate, or by its seed.
     differs = names.is_own(run.algorithm.name) and _numbers(run) != trace.numbers
     key = trace, run.steps, differs and _numbers(run)
     if key not in _timetables:
-        trace = _Trace(run, task, params) if differs else trace
+        trace = Trace(run, task, params) if differs else trace
         _timetables[key] = trace.timetable(run)
     return _timetables[key]
 
@@ -192,7 +192,8 @@ def _numbers(run: Run) -> str:
     return repr((run.algorithm.arguments, run.optimizer, run.steps))
 
 
-def _trace(run: Run, task: Task, params: Any) -> "_Trace":
+def shared_trace(run: Run, task: Task, params: Any) -> "Trace":
+    """Trace a run's step, unless another run's trace has the same bytes."""
     entry, layers = catalog.entry(run.algorithm.name), task.stacks()
     # A user's method may choose how often it sends by its learning rate.
     free = ("seed",) if names.is_own(run.algorithm.name) else _FREE
@@ -204,7 +205,7 @@ def _trace(run: Run, task: Task, params: Any) -> "_Trace":
     shapes = jax.tree.flatten(_shapes(params))
     key = entry.factory, repr((options, run.shape, shapes, layers))
     if key not in _traces:
-        _traces[key] = _Trace(run, task, params)
+        _traces[key] = Trace(run, task, params)
     return _traces[key]
 
 
@@ -212,7 +213,7 @@ def _shapes(params: Any) -> Any:
     return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
 
 
-class _Trace:
+class Trace:
     """The traced step of a run's algorithm."""
 
     def __init__(self, run: Run, task: Task, params: Any):
@@ -235,7 +236,7 @@ class _Trace:
     @functools.cached_property
     def stated(self) -> list[_Step]:
         """A step after the warm-up, and one within it, by the shares of branches."""
-        return [self._count(Taken()), self._count(Taken(warmup=True))]
+        return [self.count(Taken()), self.count(Taken(warmup=True))]
 
     @functools.cached_property
     def forks(self) -> dict[int, Any]:
@@ -252,7 +253,7 @@ class _Trace:
         }
         if not shares:
             return []
-        other = self._count(Taken(taken.warmup, {**taken.decided, **shares}))
+        other = self.count(Taken(taken.warmup, {**taken.decided, **shares}))
         pairs = {
             "bytes": (step.links.uplink, other.links.uplink),
             "uplink": (step.links.uplink, other.links.uplink),
@@ -267,6 +268,7 @@ class _Trace:
         ]
 
     def timetable(self, run: Run) -> Counted | None:
+        """Find what each step of a run costs; see :func:`timetable`."""
         try:
             table = _timetable.of_step(
                 self.jaxpr, self.axes, run.steps, _stated_warmup(run)
@@ -277,10 +279,11 @@ class _Trace:
                 f"because its counters do not run alone: {describe_exception(error)}."
             )
             return None
-        kinds = [*map(self._count, table.kinds)]
+        kinds = [*map(self.count, table.kinds)]
         return Counted(table, kinds, [*map(self.expected, table.kinds, kinds)])
 
-    def _count(self, taken: Taken) -> _Step:
+    def count(self, taken: Taken) -> _Step:
+        """Count the costs of a step that takes these branches."""
         peers, n = next(iter(self.axes.items()))
         links = count_links(self.jaxpr, peers, n, self._size, taken)
         gradients, rounds, unknown = (None, None), None, []

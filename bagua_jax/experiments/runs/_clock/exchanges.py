@@ -7,9 +7,8 @@ import numpy as np
 
 from bagua_jax.experiments.config import ConfigError, Run, _caches, names
 from bagua_jax.experiments.config._waiting import NEVER
-from bagua_jax.experiments.runs._accounting import links as counting
+from bagua_jax.experiments.runs._accounting.counted import Costs
 from bagua_jax.experiments.runs._clock.link import Links
-from bagua_jax.experiments.runs._training.needs import model_shapes
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.virtual._waiting import Exchange
 from bagua_jax.wire import _links, _timetable, _work
@@ -29,13 +28,12 @@ class Exchanges:
     def __init__(self, run: Run, task: Task):
         self._run = run
         self._links = Links(run)
-        params = model_shapes(run, task)
-        trace = counting._trace(run, task, params)
+        costs = Costs(run, task)
+        trace = costs.trace()
         is_timed = self._links.take_time or run.algorithm._wait != NEVER
         self._needs_graphs = is_timed and _timetable.permutes(trace.jaxpr, trace.axes)
-        # A shared trace has the bytes of any seed, but not its graphs or own periods.
         if self._needs_graphs or names.is_own(run.algorithm.name):
-            trace = counting._Trace(run, task, params)
+            trace = costs.trace(may_share=False)
         self._trace = trace
 
     def first(self, steps: int) -> list[Exchange | None]:
@@ -75,7 +73,7 @@ class Exchanges:
         """Time a kind of step; the mean of a gossiping pair needs no server."""
         jaxpr, links = self._trace.jaxpr, self._links
         ((axis, workers),) = self._trace.axes.items()
-        step = self._trace._count(taken)
+        step = self._trace.count(taken)
         rounds = step.work[2]
         if rounds is None or 0 < rounds < 1 - 1e-9:
             raise ConfigError(

@@ -8,7 +8,7 @@ import numpy as np
 from bagua_jax.experiments.config import ConfigError, Run, _building, catalog
 from bagua_jax.experiments.config._pacing import is_schedule
 from bagua_jax.experiments.config._timeline import Timeline
-from bagua_jax.experiments.runs._accounting import links
+from bagua_jax.experiments.runs._accounting.counted import Costs
 from bagua_jax.experiments.runs._clock import limits
 from bagua_jax.experiments.runs._clock.exchanges import Exchanges
 from bagua_jax.experiments.runs._clock.speeds import Speeds
@@ -84,7 +84,7 @@ def without_waiting(run: Run, task: Task, speeds: Speeds) -> Timeline:
 
 def _require_one_gradient_at_a_time(run: Run, task: Task) -> None:
     """Refuse what the optimizer of ``_pacing.at_own_pace`` cannot slow down."""
-    if links.work_facts(run, task, model_shapes(run, task))[:2] != (1, 0):
+    if Costs(run, task).work()[:2] != (1, 0):
         raise ConfigError(
             f"algorithms.{run.label}.wait: with never, {run.algorithm.name} would get "
             "its second gradients in every tick, and in no time. Remove wait."

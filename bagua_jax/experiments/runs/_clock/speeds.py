@@ -10,15 +10,13 @@ from bagua_jax.experiments.config import (
     ConfigError,
     Run,
     _rounds,
-    _server,
     catalog,
     names,
     quote,
 )
 from bagua_jax.experiments.config._durations import duration
 from bagua_jax.experiments.config.strict_yaml import read_call_text
-from bagua_jax.experiments.runs._accounting.links import work_facts
-from bagua_jax.experiments.runs._training.needs import model_shapes
+from bagua_jax.experiments.runs._accounting.counted import Costs
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks.data import generator
 from bagua_jax.virtual._waiting import SECOND
@@ -74,8 +72,7 @@ def gradients_per_step(run: Run, task: Task, data: Feed) -> np.ndarray:
     """Count each worker's gradients in a mean step, in units of one on a batch; [n]."""
 
     def count(run: Run) -> np.ndarray:
-        params = model_shapes(run, task)
-        batches, wholes, _ = work_facts(_server.of_cohort(run), task, params)
+        batches, wholes, _ = Costs(run, task).work()
         if batches is None or wholes is None:
             raise ConfigError(
                 f"step_seconds: the time of a step of {run.label} is unknown, because "

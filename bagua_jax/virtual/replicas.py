@@ -12,12 +12,14 @@ import numpy as np
 import optax
 from numpy.typing import ArrayLike
 
+import bagua_jax
 from bagua_jax._internal.arguments import require, require_within
 from bagua_jax._internal.warning import warn
 from bagua_jax.topologies import Topology
 from bagua_jax.virtual.simulation import Local, Trained
 
 if TYPE_CHECKING:  # a run on a clock would import all of that package
+    import bagua_jax.asynchrony
     from bagua_jax.asynchrony.events import Event
 
 __all__ = ["Exchanges", "Kind", "pairs", "recorded", "rounds", "simulate_replicas"]
@@ -174,7 +176,7 @@ def pairs(
     return _interleave_events(trip, exchanges)
 
 
-def recorded(events: Mapping[int, Sequence["Event"]]) -> Exchanges:
+def recorded(events: Mapping[int, Sequence["bagua_jax.asynchrony.Event"]]) -> Exchanges:
     """Replay a run of ``bagua-jax async`` in virtual time, from its events.
 
     Each worker's steps, snapshots and corrections keep their order, so the replay has

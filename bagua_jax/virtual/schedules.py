@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
+import bagua_jax
 from bagua_jax._internal.arguments import require, require_within
 from bagua_jax._internal.warning import warn
 from bagua_jax.virtual.clocks import Clock, Trips
 
 if TYPE_CHECKING:  # a run on a clock would import all of that package
-    from bagua_jax.asynchrony._islands.versions import Record
+    import bagua_jax.asynchrony
 
 __all__ = [
     "Schedule",
@@ -281,7 +282,9 @@ def participation(
     return found._replace(weight=np.where(present, weights[found.worker], 0))
 
 
-def recorded_islands(records: Sequence["Record"], discount: float = 1.0) -> Schedule:
+def recorded_islands(
+    records: Sequence["bagua_jax.asynchrony.Record"], discount: float = 1.0
+) -> Schedule:
     """Return the schedule of a recorded run of ``bagua_jax.asynchrony`` islands.
 
     :func:`~bagua_jax.virtual.simulate` uses it to repeat the run in one program. Your

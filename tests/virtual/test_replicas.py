@@ -2,13 +2,14 @@
 
 import collections
 import functools
+import typing
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from bagua_jax import topologies, virtual
+from bagua_jax import asynchrony, topologies, virtual
 from bagua_jax.asynchrony import Event, staleness
 from bagua_jax.network import ShiftedExponential
 from bagua_jax.virtual.replicas import Kind
@@ -131,3 +132,9 @@ def test_a_replayed_run_keeps_its_recorded_staleness(trip):
         virtual.recorded({0: [events[0][0]._replace(apply_s=float("nan"))]})
     with pytest.raises(ValueError, match="once"):
         virtual.recorded(events | {0: events[0][:1] * 2 + events[0][2:]})
+
+
+def test_the_annotations_of_recorded_runs_resolve():
+    (events,) = typing.get_type_hints(virtual.recorded)["events"].__args__[1:]
+    records = typing.get_type_hints(virtual.recorded_islands)["records"]
+    assert events.__args__ + records.__args__ == (asynchrony.Event, asynchrony.Record)

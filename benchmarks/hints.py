@@ -74,6 +74,11 @@ HINTS = {
         C.minmax_uint8, plan="all_gather", is_simulated=True
     ),
     "primitives._gathered:zeros_after": mean(C.sign, plan="all_gather"),
+    "compressors.blockwise:materialize": of("bytegrad", block=100),
+    "compressors._decoders:materialize": of("bytegrad", block=128),
+    "primitives._gathered:no_fuse": mean(
+        C.cast, "bfloat16", plan="all_gather", is_simulated=True
+    ),
     "compressors.numerics:materialize": mean(C.blockwise, 4, 100),
     "compressors.packing:hide_constants": mean(
         C.sign, plan="all_gather", is_simulated=True

@@ -171,6 +171,8 @@ class _Quantizer:
     def blocks(self, payload: BlockwisePayload, like: Any) -> jax.Array:
         count = math.prod(like.shape)
         codes = as_rows(unpack(payload.codes, self.max_code + 1, count), self.block)
+        if codes.size > count:  # a CPU would not vectorize the padding with the decoder
+            codes = materialize(codes, is_private=True)
         return self.decode(codes, payload.ranges, like.dtype)
 
     @property

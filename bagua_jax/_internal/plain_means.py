@@ -55,4 +55,4 @@ def declare_nothing_hidden(transform: T) -> T:
 
 def hides_nothing(transform: Any) -> bool:
     """Return whether a transform has that mark. A guard then reads only its result."""
-    return getattr(transform.update, "_hides_nothing", False)
+    return getattr(getattr(transform, "update", None), "_hides_nothing", False)

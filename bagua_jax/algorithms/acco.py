@@ -75,7 +75,9 @@ def acco(
     Returns:
         ``update`` needs ``params``. The parameters are usable after every step. After
         even steps, counted from 0, they are the committed parameters, and after odd
-        steps an estimate.
+        steps an estimate. Both are computed from the state, so the next step undoes a
+        later transform, such as ``optax.add_decayed_weights`` after this one in a
+        chain. Pass ``inner_optimizer=optax.adamw(rate, weight_decay=...)`` instead.
 
     Communication:
         For each bucket and half-batch one all-reduce of the gradient, needed one step

@@ -44,6 +44,7 @@ def one_bit_adam(
     seed: int = 0,
     revise_variance: bool = True,
     memory: Memory | None = None,
+    weight_decay: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Adam first, then a frozen variance and momentum in one bit per element.
 
@@ -83,6 +84,9 @@ def one_bit_adam(
             ``False`` is the published rule, by which a rare word can move its row by a
             million learning rates. A spike slows its entries for the rest of the run,
             so clip gradients that spike.
+        weight_decay: lambda, 0 or more; ``None`` is 0. As in DeepSpeed and AdamW, every
+            update gets the term -gamma lambda x, which is not sent. It needs ``params``
+            unless it is 0.
 
     Communication:
         In the warm-up one all-reduce of float32 for each bucket; afterwards one
@@ -125,7 +129,8 @@ def one_bit_adam(
     caller = "one_bit_adam"
     why = "The variance is frozen after it."
     checks.require_at_least(caller, "warmup_steps", warmup_steps, 1, why)
-    checks.require_options(caller, b1=b1, b2=b2, eps=eps)
+    decay = 0.0 if weight_decay is None else weight_decay
+    checks.require_options(caller, b1=b1, b2=b2, eps=eps, weight_decay=decay)
     check_length = compatibility.require_compressor(
         caller, compressor, compatibility.FED_BACK, published="sign(l2)"
     )
@@ -177,6 +182,7 @@ def one_bit_adam(
         direction = moments.precondition(
             moments.unbiased(mu, b1, seen), moments.unbiased(nu, b2, seen), eps
         )
+        direction = moments.decayed(direction, params, decay, caller)
         updates = moments.descend(direction, learning_rate, state.count, grads)
         return updates, OneBitAdamState(step, state.key, mu, nu, error)
 

@@ -56,6 +56,7 @@ def zero_one_adam(
     seed: int = 0,
     revise_variance: bool = True,
     memory: Memory | None = None,
+    weight_decay: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Adam with few variance updates, and few synchronizations in one bit per element.
 
@@ -84,6 +85,11 @@ def zero_one_adam(
     :math:`T_u` is every step. Afterwards it is every H-th, where H starts at 1 and
     doubles every ``local_step_scaler`` steps, up to ``local_step_clipper``.
 
+    Weight decay is DeepSpeed's: each step also subtracts :math:`\gamma_t \lambda x_i`
+    from the model. From step F on, that term is exchanged too, because u_i gains
+    :math:`\gamma_t \lambda x_i (\sqrt v + \epsilon)`. An entry with v = 0 decays
+    without a message.
+
     Args:
         learning_rate: gamma; a number, or a schedule of the steps already taken. Pass
             the schedule itself: if a number is changed between steps, as by
@@ -111,9 +117,14 @@ def zero_one_adam(
             schedule, it bounds the steps relative to the highest rate so far. If an
             injected number falls by far more than 100 times at once, unsent errors look
             like a spike in every entry; pass the schedule itself.
+        weight_decay: lambda, 0 or more; ``None`` is 0. From step F on it also enters
+            the momentum, through u, as in DeepSpeed. With b1 = 0.9, it then acts up to
+            10 times as strongly as AdamW's at H = 1, and 1.8 times at H = 16.
 
     Returns:
-        All workers must start from equal params.
+        All workers must start from equal params. The model is computed from the state,
+        so the next step undoes a later transform, such as ``optax.add_decayed_weights``
+        after this one in a chain. Pass ``weight_decay`` instead.
 
     Communication:
         On a step of T_u one all-to-all and one all-gather of packed signs and a scale
@@ -135,7 +146,7 @@ def zero_one_adam(
         nothing: u-bar summed over time is the sum of the mean u, minus the errors.
 
     Differences from the paper:
-        eps is added to the root. An entry does not move while v = 0: at the first step,
+        eps is added to the root. An entry only decays while v = 0: at the first step,
         or if its gradient has always been zero. If the learning rate was 0 since the
         last synchronization (s = 0), momentum and errors do not change. Under a
         schedule that stays above 0 and never rises, the equations hold as published. If
@@ -169,7 +180,8 @@ def zero_one_adam(
         ("local_step_clipper", local_step_clipper, "1 synchronizes every step."),
     ):
         checks.require_at_least(caller, name, value, 1, why)
-    checks.require_options(caller, b1=b1, b2=b2, eps=eps)
+    decay = 0.0 if weight_decay is None else weight_decay
+    checks.require_options(caller, b1=b1, b2=b2, eps=eps, weight_decay=decay)
     check_length = compatibility.require_compressor(
         caller, compressor, compatibility.FED_BACK, published="sign(l2)"
     )
@@ -181,9 +193,9 @@ def zero_one_adam(
         # The momentum dates from the last whole interval, and from the steps since.
         back = 1 + jnp.arange(2 * local_step_clipper)
         since = jnp.where(jnp.cumsum(_is_sync(count - back, *policy)) < 2, back, 1)
-        decay = b1 ** (1 / _sync_interval(count, *policy))
+        fading = b1 ** (1 / _sync_interval(count, *policy))
         return restarts.momentum_factor(
-            learning_rate, count, decay, since=since, interval=local_step_clipper
+            learning_rate, count, fading, since=since, interval=local_step_clipper
         )
 
     def peak_total(count, total):
@@ -196,6 +208,22 @@ def zero_one_adam(
         peak = jax.vmap(lambda t: jnp.abs(rates.at(learning_rate, t)))(earlier).max()
         steps = _sync_interval(count, *policy).astype(total.dtype)
         return jnp.maximum(jnp.abs(total), steps * peak.astype(total.dtype))
+
+    def decayed(moved, state, params, share):
+        # Before step F, and in entries with v = 0, each worker's model is the anchor.
+        def is_sent(v):
+            return (state.count >= var_freeze_step) & (v > 0)
+
+        def of_sum(u, x, v):
+            return u + jnp.where(is_sent(v), share * x * (jnp.sqrt(v) + eps), 0)
+
+        def of_anchor(x, v):
+            return x - jnp.where(is_sent(v), 0, share * x)
+
+        return (
+            jax.tree.map(of_sum, moved, precision.wide(params), state.nu),
+            jax.tree.map(of_anchor, state.anchor, state.nu),
+        )
 
     def init(params):
         anchor = weights.worker_copy(params, axis_name)
@@ -223,6 +251,10 @@ def zero_one_adam(
         mu = optax.tree.update_moment(precision.wide(updates), mu, b1, 1)
         moved = optax.tree.add(state.moved, optax.tree.scale(rate, mu))
         total = (state.rates + rate).astype(state.rates.dtype)
+        anchor = state.anchor
+        if isinstance(decay, jax.Array) or decay:
+            results = decayed(moved, state, params, rate * decay)
+            moved, anchor = optax.tree.cast_like(results, (moved, anchor))
 
         def synchronize(carry):
             mu, nu, moved, total, anchor, unsent = carry
@@ -253,7 +285,7 @@ def zero_one_adam(
             _is_sync(state.count, *policy),
             local_step_clipper,
             synchronize,
-            (mu, state.nu, moved, total, state.anchor, state.error),
+            (mu, state.nu, moved, total, anchor, state.error),
         )
         # The variance has not changed since the anchor was set, so the sum of the steps
         # can be preconditioned at once.

@@ -120,6 +120,12 @@ class TestZeroOneAdam:
         frozen = [states[t].nu for t in (start, steps)]
         np.testing.assert_array_equal(*frozen)
 
+    def test_weights_without_a_gradient_decay_as_in_adamw(self):
+        options = {"var_freeze_step": 3, "local_step_scaler": 2, "weight_decay": 2.0}
+        tx = alg.zero_one_adam(LR, **axis, **options)
+        xs, _ = feed(tx, 12, lambda t, n, d: gradients(t) * (np.arange(d) > 4))
+        np.testing.assert_allclose(xs[-1, :, :5], (1 - 2 * LR) ** 12, rtol=1e-5)
+
     def test_the_model_moves_only_once_the_learning_rate_is_nonzero(self):
         """While the rate is 0, nothing moves and the momentum is not sent."""
         rate = lambda t: jnp.where(t < 2, 0.0, LR)  # noqa: E731

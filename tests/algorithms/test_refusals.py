@@ -82,6 +82,8 @@ BAD_ARGUMENTS = [
     ("one_bit_lamb", {"b1": 1.0}, r"b1 must be in \[0, 1\), got 1.0"),
     ("one_bit_lamb", {"coeff_beta": 1.0}, r"coeff_beta must be in \[0, 1\), got 1.0"),
     ("one_bit_lamb", {"eps": 0.0}, r"eps must be in \(0, inf\), got 0.0"),
+    ("one_bit_adam", {"weight_decay": -1.0}, r"weight_decay must be .* got -1.0"),
+    ("zero_one_adam", {"weight_decay": -1.0}, r"weight_decay must be .* got -1.0"),
     ("one_bit_lamb", {"weight_decay": -1.0}, r"weight_decay must be .* got -1.0"),
     ("one_bit_lamb", {"max_coeff": 0.0}, r"max_coeff must be in \(0, inf\), got 0.0"),
     ("one_bit_lamb", {"factor_max": 0.5}, r"factor_max must be in \[1, inf\), got 0.5"),

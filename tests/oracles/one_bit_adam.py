@@ -21,15 +21,23 @@ RUNS = {
         | {"bucket_bytes": 400, "revise_variance": False},
         lambda p: oracle(0.1, p.buckets(400), 12, 0.9, 0.95, 1e-6),
     ),
+    "decay": Run(
+        {"learning_rate": 0.1, "warmup_steps": 12, "b2": 0.95, "eps": 1e-6}
+        | {"bucket_bytes": 400, "revise_variance": False, "weight_decay": 0.2},
+        lambda p: oracle(0.1, p.buckets(400), 12, 0.9, 0.95, 1e-6, decay=0.2),
+    ),
 }
 
 
-def oracle(lr, buckets, warmup_steps, b1, b2, eps, compress=sign_l2, bound=np.inf):
+def oracle(
+    lr, buckets, warmup_steps, b1, b2, eps, compress=sign_l2, bound=np.inf, decay=0.0
+):
     """Run Adam for `warmup_steps` steps, then freeze the variance v.
 
     After the warm-up, the momentum is compressed, with error feedback at workers and
     owners, and divided by the square root of the frozen v. Where m exceeds `bound`
-    times the root of v, v becomes m^2; the paper has no bound.
+    times the root of v, v becomes m^2; the paper has no bound. `decay` times the
+    parameters is added to the update, before the learning rate.
     """
 
     def init(x0):
@@ -54,7 +62,7 @@ def oracle(lr, buckets, warmup_steps, b1, b2, eps, compress=sign_l2, bound=np.in
             quotient = np.abs(m) / (np.sqrt(v) + eps)
             limit = max(bound, 3 / np.sqrt(1 - b2**warmup_steps))
             v = new["v"] = np.where(quotient > limit, m**2, v)
-        new["x"] = state["x"] - lr * m / (np.sqrt(v) + eps)
+        new["x"] = state["x"] - lr * m / (np.sqrt(v) + eps) - lr * decay * state["x"]
         return new
 
     return Oracle(init, step)

@@ -22,8 +22,10 @@ CASES = (
         plain=None,
     ),
 )
-RUNS = {
-    "": Run(
+
+
+def _run(decay):
+    return Run(
         lambda p: {
             "learning_rate": optax.linear_schedule(0.03, 0.01, p.steps),
             "var_freeze_step": 20,
@@ -34,6 +36,7 @@ RUNS = {
             "eps": 1e-6,
             "bucket_bytes": 400,
             "revise_variance": False,
+            "weight_decay": decay,
         },
         lambda p: oracle(
             lambda t: 0.03 - 0.02 * t / p.steps,
@@ -43,9 +46,13 @@ RUNS = {
             0.9,
             0.95,
             1e-6,
+            decay=decay or 0.0,
+            frozen_from=20,
         ),
-    ),
-}
+    )
+
+
+RUNS = {"": _run(None), "decay": _run(0.2)}
 
 
 def variance_steps(kappa, before):
@@ -76,13 +83,27 @@ def sync_steps(start, scaler, clipper, total):
     return steps
 
 
-def oracle(lr, buckets, refreshes, syncs, b1, b2, eps, compress=sign_l2, bound=np.inf):
+def oracle(
+    lr,
+    buckets,
+    refreshes,
+    syncs,
+    b1,
+    b2,
+    eps,
+    compress=sign_l2,
+    bound=np.inf,
+    decay=0.0,
+    frozen_from=0,
+):
     """Take local Adam steps, and average their sum on the steps in `syncs`.
 
     The average is applied to the parameters of the last synchronization.
 
-    `lr` is a function of t. A parameter does not change while its variance v is 0.
-    `bound` limits m over the root of v; the paper has no bound.
+    `lr` is a function of t. A parameter only decays while its variance v is 0.
+    `bound` limits m over the root of v; the paper has no bound. `decay` times the
+    parameters is added to each update. As in DeepSpeed, it enters the sum that is
+    averaged from step `frozen_from` on.
     """
 
     def init(x0):
@@ -94,24 +115,27 @@ def oracle(lr, buckets, refreshes, syncs, b1, b2, eps, compress=sign_l2, bound=n
         v = state["v"]
         size = np.where(v == 0, np.inf, np.sqrt(v) + eps)
         m = b1 * state["m"] + (1 - b1) * grads
+        shrinkage = lr(t) * decay * state["x"]
+        is_sent = (v > 0) & (t >= frozen_from)
         new = {
             **state,
             "m": m,
-            "x": state["x"] - lr(t) * m / size,
-            "u": state["u"] + lr(t) * m,
+            "x": state["x"] - lr(t) * m / size - shrinkage,
+            "u": state["u"] + lr(t) * m + is_sent * shrinkage * (np.sqrt(v) + eps),
+            "common": state["common"] - ~is_sent * shrinkage,
             "s": state["s"] + lr(t),
         }
         updates = max(1, sum(k < t for k in refreshes))
         limit = max(bound, 3 / np.sqrt(1 - b2**updates))
         if bound < np.inf:
             most = limit * new["s"]
-            new["x"] = state["common"] - np.clip(new["u"] / size, -most, most)
+            new["x"] = new["common"] - np.clip(new["u"] / size, -most, most)
         if t in syncs:
             mean, errors = exchanged(compress, new["u"], state, buckets)
             momentum = mean / new["s"]
             v = new["v"] = np.where(np.abs(momentum) / size > limit, momentum**2, v)
             size = np.where(v == 0, np.inf, np.sqrt(v) + eps)
-            common = state["common"] - mean / size
+            common = new["common"] - mean / size
             m = np.tile(mean / new["s"], (len(grads), 1))
             new |= {"x": common, "common": common, "m": m, "s": 0.0, **errors}
             new["u"] = np.zeros_like(grads)

@@ -181,10 +181,20 @@ class Split:
             values.update(zip(program.makes, made, strict=True))
             for i in program.frees:
                 del values[i]
-        results = [_await(values[v]) if isinstance(v, int) else v for v in step.outputs]
+        results = [
+            _await(values[v]) if isinstance(v, int) else self._on_all_devices(v)
+            for v in step.outputs
+        ]
         return jax.block_until_ready(
             jax.tree.unflatten(planner.traced.out_structure, results)
         )
+
+    def _on_all_devices(self, constant: Any) -> jax.Array:
+        """Make the array of a result that is a literal of the traced step."""
+        value = np.asarray(constant.val, constant.aval.dtype)
+        mesh: Any = self._workers.mesh
+        sharding = NamedSharding(mesh, P())
+        return jax.make_array_from_callback((), sharding, lambda _: value)
 
     def programs(self, *args: Any) -> tuple[Program, ...]:
         """Return the programs that run for these arguments, in order."""

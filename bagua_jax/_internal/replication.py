@@ -120,6 +120,11 @@ def has_unequal_axes(error: Exception) -> bool:
     return "manual axis types" in str(error)
 
 
+def has_unequal_branches(error: Exception) -> bool:
+    """Return whether :func:`has_unequal_axes` holds for a branch, and not a loop."""
+    return has_unequal_axes(error) and "branches must have" in str(error)
+
+
 def inside_shard_map(axis: str) -> bool:
     """Return whether ``shard_map``, and not ``vmap``, maps the axis here."""
     return axis in manual_axes()

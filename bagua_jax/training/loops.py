@@ -14,8 +14,15 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
 from bagua_jax._internal import remainders, replication, structures
+from bagua_jax._internal.jaxprs import collectives
 from bagua_jax._internal.old_versions import added_fields
-from bagua_jax.training._per_worker import home_mesh, mapping, meshes, mistakes
+from bagua_jax.training._per_worker import (
+    branching,
+    home_mesh,
+    mapping,
+    meshes,
+    mistakes,
+)
 from bagua_jax.training._per_worker.donation import require_unused
 from bagua_jax.training._per_worker.mapping import Traced
 from bagua_jax.training._per_worker.specs import (
@@ -268,6 +275,7 @@ def _infer_state(
 
     The search starts from the specs that ``init`` returns. Each leaf that the step
     makes different on the workers gets a worker axis, and the step is traced again.
+    If a branch hides such leaves from the types, :mod:`.branching` finds them.
     """
     replicated = [P()] * len(jax.tree.leaves(init_args))
     start, types, _ = mapping.trace(workers, init, init_args, replicated)
@@ -277,6 +285,7 @@ def _infer_state(
     # A step would leave remainders that are equal on all workers unused.
     stacked = functools.partial(jax.tree.map, lambda _: workers.spec)
     specs = spec_leaves(remainders.change(start, stacked))
+    refusal: TypeError | None = None  # of a branch, with the first specs
     while True:
         state = structure.unflatten(
             jax.ShapeDtypeStruct((workers.num_workers, *x.shape), x.dtype)
@@ -286,7 +295,20 @@ def _infer_state(
         )
         tree, args = structure.unflatten(specs), (state, *inputs)
         found = flat_specs(workers, args, (tree, *in_specs), caller)
-        traced = mapping.trace(workers, step, args, found)
+        try:
+            traced = mapping.trace(workers, step, args, found)
+        except TypeError as error:
+            if not replication.has_unequal_branches(error):
+                raise
+            grown = branching.specs_without_types(workers, step, args, found)
+            if grown is None or grown == specs:
+                raise
+            specs = grown
+            refusal = error
+            continue
+        jaxpr = traced.jaxpr
+        if refusal and collectives.exchanges_on_own_condition(jaxpr, workers.axes):
+            raise refusal  # the workers would deadlock
         new_specs, new = (_find_state(state, x) for x in (traced.specs, traced.types))
         if new_specs is None or new is None:
             raise _missing_state_error(caller, types, traced.types)
@@ -302,6 +324,10 @@ def _infer_state(
                 )
         both = zip(specs, spec_leaves(new_specs), strict=True)
         grown = [workers.spec if workers.spec in pair else P() for pair in both]
+        # vmap refuses a shared counter in a branch that only some workers take.
+        if grown == specs and (workers.mesh is None or workers.per_device > 1):
+            if collectives.branches_on_own_condition(jaxpr, workers.axes):
+                grown = branching.specs_by_program(workers, jaxpr, args, found)
         if grown == specs:
             changes = zip(names, first, specs, strict=True)
             promoted = tuple(name for name, a, b in changes if a != b)
@@ -342,7 +368,9 @@ def _manual_axes_hint(error: Exception, axis_name: Any) -> str:
         return (
             "a branch or a loop in the step has values that are equal on all workers "
             "in one branch or at the loop's start, but differ between workers in the "
-            "other branch or at the loop's end. Start a sum of gradients in a lax.scan "
+            "other branch or at the loop's end. If it is in an optimizer before an "
+            f"exchange, write bagua_jax.local(optimizer, {axis_name!r}) in the chain. "
+            "Start a sum of gradients in a lax.scan "
             f"from jnp.zeros_like(bagua_jax.worker_local(params, {axis_name!r})) "
             "instead of zeros_like(params); or keep the step under jax.jit, with "
             "bagua_jax.each_worker(workers). If an optimizer takes the loss, pass the "

@@ -3,6 +3,8 @@
 :mod:`.place` warns of a wrong place in a chain, :mod:`.effects` finds out what the
 other transforms do, and :mod:`.purity` which of them it may trace. :mod:`.templates`
 serves ``optax.tree.map_params``, and :mod:`.injection` ``optax.inject_hyperparams``.
+:mod:`.per_worker` types an optimizer before an exchange of models, and
+:mod:`.taking_back` finds out whether it undoes that exchange.
 """
 
 import functools
@@ -15,7 +17,10 @@ import optax
 
 from bagua_jax._internal import one_copy, plain_means
 from bagua_jax._internal.in_optax import injection, place, templates
+from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.workarounds import flax_keys, unit_axes
+
+_SCOPE = "algorithm."  # of an update's operations; profiles show it
 
 
 def fitted(
@@ -52,6 +57,12 @@ def fitted(
     return make
 
 
+def has_algorithm(jaxpr: Any) -> bool:
+    """Return whether a jaxpr has an operation of a registered algorithm's update."""
+    scopes = (str(eqn.source_info.name_stack) for eqn in forms.all_equations(jaxpr))
+    return any(_SCOPE in scope for scope in scopes)
+
+
 def _fitted_init(init: Any, algorithm: place.Algorithm, /, *args, **kwargs) -> Any:
     flax_keys.register()
     state = init(*args, **kwargs)
@@ -68,7 +79,7 @@ def _fitted_update(update: Any, algorithm: place.Algorithm, /, *args, **kwargs) 
         if all(getattr(x, "size", 1) == 0 for x in jax.tree.leaves(updates)):
             return _nothing(updates, algorithm), state
         place.check(algorithm, updates)
-    with jax.named_scope(f"algorithm.{algorithm.name}"):  # for profiles
+    with jax.named_scope(_SCOPE + algorithm.name):
         return unit_axes.hidden(update)(*args, **kwargs)
 
 

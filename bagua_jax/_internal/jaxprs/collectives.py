@@ -6,7 +6,14 @@ from typing import Any
 from jax.extend.core import Literal
 
 from bagua_jax._internal.jaxprs import kinds
-from bagua_jax._internal.jaxprs.forms import Cond, While, axes_of, called, nested
+from bagua_jax._internal.jaxprs.forms import (
+    Cond,
+    While,
+    all_equations,
+    axes_of,
+    called,
+    nested,
+)
 from bagua_jax._internal.replication import varying_axes
 
 
@@ -22,18 +29,27 @@ def exchanges_on_own_condition(jaxpr: Any, axes: Sequence[str]) -> bool:
     """Return whether a collective is in a branch whose condition is typed varying."""
     for eqn in jaxpr.eqns:
         bodies = [inner for inner in called(eqn) if exchanges(inner, axes)]
-        match form := nested(eqn):
-            case Cond():
-                conditions = eqn.invars[:1]
-            case While():
-                conditions = form.test.jaxpr.outvars
-            case _:
-                conditions = []
-        if bodies and any(varying_axes(x.aval) & {*axes} for x in conditions):
+        if bodies and _has_own_condition(eqn, axes):
             return True
         if any(exchanges_on_own_condition(inner, axes) for inner in bodies):
             return True
     return False
+
+
+def branches_on_own_condition(jaxpr: Any, axes: Sequence[str]) -> bool:
+    """Return whether any branch or loop has a condition that is typed varying."""
+    return any(_has_own_condition(eqn, axes) for eqn in all_equations(jaxpr))
+
+
+def _has_own_condition(eqn: Any, axes: Sequence[str]) -> bool:
+    match form := nested(eqn):
+        case Cond():
+            conditions = eqn.invars[:1]
+        case While():
+            conditions = form.test.jaxpr.outvars
+        case _:
+            conditions = []
+    return any(varying_axes(x.aval) & {*axes} for x in conditions)
 
 
 def pointless_collective(

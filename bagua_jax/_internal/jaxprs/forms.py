@@ -240,6 +240,13 @@ def equations_in(eqn: Any) -> Iterator[Any]:
             yield from equations_in(inner)
 
 
+def all_equations(jaxpr: Any) -> Iterator[Any]:
+    """Yield the equations of an open jaxpr, and those inside of them."""
+    for eqn in jaxpr.eqns:
+        yield eqn
+        yield from equations_in(eqn)
+
+
 def loop_sizes(equation: Any) -> tuple[int, int]:
     """Count the constants and the carried values of a ``lax.scan``."""
     if "ft_in" in equation.params:  # jax 0.12 describes the inputs as trees

@@ -9,10 +9,13 @@ import jax.numpy as jnp
 from bagua_jax._internal import replication
 from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.jaxprs.collectives import exchanges
+from bagua_jax._internal.jaxprs.rewriting import only_outputs
 from bagua_jax._internal.jaxprs.running import apply, evaluate, rebuild
 
 
-def run_varying(function: Callable[..., Any], args: Any, axes: Sequence[str]) -> Any:
+def run_varying(
+    function: Callable[..., Any], args: Any, axes: Sequence[str], shared: Any = False
+) -> Any:
     """Call a function with all values, constants included, typed as varying.
 
     Inside ``shard_map`` both results of a ``lax.cond`` need equal types, and so does
@@ -24,9 +27,11 @@ def run_varying(function: Callable[..., Any], args: Any, axes: Sequence[str]) ->
         function: a function of ``args``, without collectives and captured tracers.
         args: a tree; leaves that are not arrays are passed unchanged.
         axes: the axes that ``shard_map`` maps here.
+        shared: a prefix of the result, true for the arrays that stay invariant, such as
+            counters. They must depend only on invariant arguments.
 
     Returns:
-        The result of the function; all arrays vary over the axes.
+        The result of the function; all other arrays vary over the axes.
     """
     leaves, structure = jax.tree.flatten(args)
     array_indices = [i for i, x in enumerate(leaves) if isinstance(x, jax.Array)]
@@ -42,15 +47,20 @@ def run_varying(function: Callable[..., Any], args: Any, axes: Sequence[str]) ->
     ]
     traced, shapes = jax.make_jaxpr(call_with_arrays, return_shape=True)(*untyped)
     results = eval_varying(traced, arrays, tuple(axes))
+    are_shared = jax.tree.leaves(jax.tree.broadcast(shared, shapes))
+    if any(are_shared):
+        body, _ = only_outputs(traced, are_shared)
+        equal = iter(evaluate(*body, arrays, lambda eqn, xs: apply(eqn, *xs)))
+        pairs = zip(results, are_shared, strict=True)
+        results = [next(equal) if is_shared else x for x, is_shared in pairs]
     return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
 
 def can_run_varying(jaxpr: Any, axes: Sequence[str]) -> bool:
     """Return whether :func:`eval_varying` keeps a jaxpr's values and derivatives."""
-    inside = (e for eqn in jaxpr.eqns for e in (eqn, *forms.equations_in(eqn)))
     return not exchanges(jaxpr, axes) and not any(
         isinstance(form, forms.Call) and form.has_backward
-        for form in map(forms.nested, inside)
+        for form in map(forms.nested, forms.all_equations(jaxpr))
     )
 
 

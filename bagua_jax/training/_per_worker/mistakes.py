@@ -115,6 +115,11 @@ def mark_loss(loss: jax.Array) -> jax.Array:
     return checkpoint_name(loss, _LOSS_MARK)
 
 
+def has_marked_loss(jaxpr: Any) -> bool:
+    """Return whether a step takes a gradient with :func:`bagua_jax.value_and_grad`."""
+    return any(forms.label(eqn) == _LOSS_MARK for eqn in forms.all_equations(jaxpr))
+
+
 def find(jaxpr: Any, axes: Sequence[str], rows: set[int]) -> list[str]:
     """List the mistakes in a step, each with its fix.
 

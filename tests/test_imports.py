@@ -336,7 +336,6 @@ INTERNALS = {
         "training._local.inner_maps",
         "training._local.marks",
         "training._local.shard_rows",
-        "training._local.ties",
         "training._local.uses",
         "training._local.worker",
         "training._per_worker.mistakes",

@@ -108,9 +108,10 @@ def local_training(
 
         **Master weights** need no change. A leaf that equals a parameter after every
         step, except for rounding, follows the exchange, and the most precise copy is
-        sent. If the step overwrites a parameter in another way, from one flat vector or
-        as ``cocob`` does, a warning tells you to select those leaves too. Do the same
-        for ``madgrad``, which pulls a worker back over several steps.
+        sent. If the step overwrites a parameter in another way, such as from one flat
+        vector, a warning tells you to select those leaves too. It also names optimizers
+        that compute the model from their own copy, and so undo an exchange wholly or in
+        part: ``cocob``, ``sam``, ``madgrad`` and ``mechanize``.
 
         **A shard_map over the workers' axis** runs all its shards inside each of the n
         workers, so a shard has n times fewer examples. That changes mixup, local

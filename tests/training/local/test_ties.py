@@ -273,7 +273,8 @@ def test_an_outer_optimizer_with_statistics_of_shards_causes_a_warning():
 # --- optimizers that rebuild the weights from their own state ---
 
 contrib = optax.contrib
-OPTIMIZERS = {  # and whether the new weights forget the old ones
+PLAIN = optax.sgd(0.01)
+OPTIMIZERS = {  # and whether the new weights forget the old ones, wholly or in part
     "cocob": (contrib.cocob(), True),
     "guarded cocob": (optax.apply_if_finite(contrib.cocob(), 3), True),
     "adamw": (optax.adamw(0.01), False),
@@ -281,11 +282,13 @@ OPTIMIZERS = {  # and whether the new weights forget the old ones
     "fromage": (optax.fromage(0.01), False),
     "prodigy": (contrib.prodigy(), False),
     "schedule free": (contrib.schedule_free_sgd(0.01), False),
-    "mechanic": (contrib.mechanize(optax.sgd(0.01)), False),
+    "mechanic": (contrib.mechanize(optax.sgd(0.01)), True),
+    "guarded mechanic": (optax.apply_if_finite(contrib.mechanize(PLAIN), 3), True),
+    "sam": (contrib.sam(PLAIN, optax.chain(contrib.normalize(), PLAIN)), True),
 }
 if hasattr(contrib, "madgrad"):  # optax 0.2.6 lacks it
     OPTIMIZERS["madgrad(0)"] = contrib.madgrad(0.01, momentum=0.0), True
-    OPTIMIZERS["madgrad"] = contrib.madgrad(0.01), False
+    OPTIMIZERS["madgrad"] = contrib.madgrad(0.01), True
 
 
 def gradient(w, x, l2):
@@ -344,7 +347,16 @@ def heavy_ball(w, m, a, g):
     return new, m, new - w
 
 
+def previous_weights(w, m, a, g):
+    return 1.9 * w - 0.9 * a - 0.1 * g, m, w
+
+
+def decay_to_the_start(w, m, a, g):
+    return 0.999 * w - 0.1 * (g + 0.01 * (w - a)), m, a
+
+
 RULES = {flat_master: True, schedule_free: True}
+RULES |= {previous_weights: False, decay_to_the_start: False}
 RULES |= {decayed_momentum: False, fista: False, heavy_ball: False}
 
 

@@ -1,0 +1,157 @@
+"""Find out whether a step undoes an exchange of models, by reading its program.
+
+An exchange moves the parameters, and not a copy of them in the optimizer's state. The
+step takes that move back if it
+
+- *rebuilds* a parameter from other leaves, and forgets its old value; or
+- *pulls* it to a point that it computes from a *snapshot*: a leaf that stays as it is,
+  unless it is set to the parameter.
+
+A schedule-free optimizer pulls to a model that it trains, which loses little. A penalty
+on the distance from a snapshot reads only their difference, and computes no point.
+"""
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from bagua_jax._internal.extra_args import accepting, extra_args
+from bagua_jax._internal.jaxprs.sums import (
+    Step,
+    Sum,
+    Sums,
+    add,
+    by_predicates,
+    outcomes,
+    unknowns,
+)
+
+
+def by_optimizer(tx: optax.GradientTransformation, params: Any) -> bool:
+    """Return whether an optimizer undoes a move of parameters with these shapes.
+
+    Example:
+        >>> optimizers = optax.contrib.cocob(), optax.lamb(0.1)
+        >>> [by_optimizer(tx, jnp.ones(2)) for tx in optimizers]
+        [True, False]
+    """
+
+    def step(params, state, grads):
+        extra = extra_args(lambda _: grads)
+        updates, state = accepting(tx).update(grads, state, params, **extra)
+        return optax.apply_updates(params, updates), state
+
+    state = jax.eval_shape(tx.init, params)
+    traced = jax.make_jaxpr(step)(params, state, params)
+    types = jax.tree.leaves((params, state))
+    indices = range(len(jax.tree.leaves(params)))
+    return bool(in_step(Step.of(traced, types), indices, indices))
+
+
+def in_step(
+    step: Step, exchanged: Sequence[int], asked: Sequence[int]
+) -> dict[int, list[int]]:
+    """Return the parameters whose exchange is undone, each with the leaves at fault.
+
+    Args:
+        step: a step of one worker.
+        exchanged: the indices of the leaves that an exchange moves.
+        asked: those among them to examine.
+    """
+    sums, types, old, new = step
+    floats = [k for k, t in enumerate(types) if jnp.issubdtype(t.dtype, jnp.inexact)]
+    others = sorted({*floats} - {*exchanged})
+    constants = [k for k in exchanged if new[k] == old[k]]
+    trained = sum(1 << k for k in exchanged)
+    lost = {}
+    for p in asked:
+        reads = sums.reads(new[p])
+        read = [k for k in others if reads >> k & 1]
+        sources = [k for k in read if types[k].size >= types[p].size]
+        anchors = [k for k in read if types[k].shape == types[p].shape]
+        anchors += [k for k in constants if k != p]
+        if sources and (
+            _is_rebuilt(step, p, anchors)
+            or not _is_read(step, p, sources, trained)
+            or any(_is_pulled(step, p, k) for k in anchors if reads >> k & 1)
+        ):
+            lost[p] = sources
+    return lost
+
+
+def _is_rebuilt(step: Step, p: int, anchors: Sequence[int]) -> bool:
+    """An optimizer may subtract the old weights, and add those of its own state."""
+    terms = [frozenset([k]) for k in anchors]
+    return any(
+        not step.sums.carries(x) >> p & 1 and 1 in map(x.get, terms)
+        for x in outcomes(step.new[p])
+    )
+
+
+def _is_read(step: Step, p: int, sources: Sequence[int], trained: int) -> bool:
+    """Return whether any old parameter reaches a new one."""
+
+    def updated(k: int) -> list[Sum]:  # the new values, unless the step is skipped
+        return [x for x in outcomes(step.new[k]) if x != step.old[k]]
+
+    # An L2 term brings the old weights into the gradient, which a source adds to its
+    # own old value. That does not keep them.
+    added = {u for k in sources for x in updated(k) for u in step.sums.added(x, k)}
+    return any(
+        step.sums.reaches(trained, x, added) for x in updated(p) or [step.old[p]]
+    )
+
+
+def _is_pulled(step: Step, p: int, k: int) -> bool:
+    """Return whether the move of a parameter has a term ``point - parameter``."""
+    sums, types, old, new = step
+    # A scalar that stays as it is may be a learning rate.
+    if not (types[p].shape and _is_snapshot(step, p, k)):
+        return False
+    parameter = frozenset([p])
+    snapshot = frozenset([k])
+
+    def is_point(x: Sum) -> bool:
+        return x != old[k] and any(
+            part.get(snapshot, 0) not in (0, -part.get(parameter, 0))
+            for part in _parts(sums, x, k)
+        )
+
+    return any(
+        part.get(parameter) == -1 and is_point(add(part, old[p]))
+        for part in _parts(sums, add(new[p], old[p], -1), k)
+    )
+
+
+def _is_snapshot(step: Step, p: int, k: int) -> bool:
+    """Return whether a leaf is set only to the parameter, and not in all its steps."""
+    _, types, old, new = step
+    if types[k].shape != types[p].shape or unknowns(new[k]) - unknowns(new[p]) - {p, k}:
+        return False
+    change = add(new[k], old[k], -1)
+    move = add(new[p], old[p], -1)
+    pairs = zip(outcomes(change), outcomes(move), strict=True)
+    if any(moves and not changes for changes, moves in pairs):
+        return True
+
+    def conditions(x: Sum) -> float:  # such as a guard, which can skip the whole step
+        return min(map(len, by_predicates(x)), default=math.inf)
+
+    return conditions(change) > conditions(move)
+
+
+def _parts(sums: Sums, x: Sum, leaf: int) -> Iterator[Sum]:
+    """Yield the sums of a value, and those of all operands that bring it a leaf."""
+    pending = [*by_predicates(x).values()]
+    seen = set()
+    while pending:
+        yield (part := pending.pop())
+        for unknown, operands in sums.carriers(1 << leaf, part).items():
+            if unknown not in seen:
+                seen.add(unknown)
+                for operand in operands:
+                    pending += by_predicates(operand).values()

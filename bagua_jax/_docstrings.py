@@ -25,8 +25,8 @@ _PLACEMENTS = {
 
 _ARGUMENTS = {
     "axis_name": "the mapped axis of the workers, or a hierarchy such as "
-    '``("node", "local")``: then the devices of a node average in full precision, and '
-    "the nodes are the workers of this method.",
+    '``("node", "local")``: then in each exchange the devices of a node average in '
+    "full precision, and the nodes are the workers of this method.",
     "b1": "beta_1, the decay of the momentum, in [0, 1).",
     "b2": "beta_2, the decay of the second moment, in [0, 1).",
     "bucket_bytes": "target size in bytes of a bucket: leaves are joined into buckets, "

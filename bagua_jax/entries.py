@@ -121,6 +121,7 @@ class _Declared:
     overlaps: bool = False
     wait: Mapping[str, int] | None = None
     _corrects: Callable[..., optax.Updates] | None = None
+    _averages_a_part: bool = False
     _rate_is_last: bool = False
     _replaces: Mapping[str, tuple[str, ...]] | None = None
 
@@ -256,6 +257,7 @@ def algorithm(
     wait: Mapping[str, int] | None = None,
     _corrects: Callable[..., optax.Updates] | None = None,
     _needs_every_state: bool = False,
+    _averages_a_part: bool = False,
     _rate_is_last: bool = False,
     _replaces: Mapping[str, tuple[str, ...]] | None = None,
 ) -> Callable[[Factory], Factory]:
@@ -293,6 +295,8 @@ def algorithm(
             state and the parameters, and returns the gradient for the optimizer.
         _needs_every_state: private. Whether a restart from one worker's state harms
             the algorithm, which then warns under ``jax.pmap``.
+        _averages_a_part: private. Whether each step averages only a part of the model,
+            even inside a node.
         _rate_is_last: private. Whether its ``learning_rate`` only multiplies a computed
             direction, and so gives the same bits as an input of the program.
         _replaces: private. For an argument, the others that have no effect if it is
@@ -341,6 +345,7 @@ def algorithm(
             overlaps=overlaps,
             wait=wait,
             _corrects=_corrects,
+            _averages_a_part=_averages_a_part,
             _rate_is_last=_rate_is_last,
             _replaces=_replaces,
         )

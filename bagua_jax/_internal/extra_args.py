@@ -93,6 +93,21 @@ def accepting(
     return optax.GradientTransformationExtraArgs(tx.init, update)
 
 
+def ignoring_others(
+    tx: optax.GradientTransformation,
+) -> optax.GradientTransformationExtraArgs:
+    """Let an optimizer ignore unknown keywords, although it says that it takes any.
+
+    ``optax.contrib.sam`` is one.
+    """
+    inner = optax.with_extra_args_support(tx)
+
+    def update(updates, state, params=None, **extra):
+        return with_known_keywords(inner.update, (updates, state, params), extra)
+
+    return optax.GradientTransformationExtraArgs(tx.init, update)
+
+
 def _from_init() -> AbstractContextManager:
     # cloudpickle copies the globals that a closure names, and cannot copy a context.
     return starts_from_init(True)

@@ -27,7 +27,7 @@ class SPARTAState(NamedTuple):
     in_flight: tuple[Any, ...]
 
 
-@algorithm("weight", overlaps=True)
+@algorithm("weight", overlaps=True, _averages_a_part=True)
 def sparta(
     *,
     axis_name: AxisName,

@@ -165,7 +165,7 @@ def train(c):
                 sent.append(g * count)
                 counts.append(count)
                 continue
-            if c.epochs and c.client_optimizer != "keep":
+            if (c.client_optimizer or (c.epochs and "reset")) == "reset":
                 inner[i] = client.init(x)
             y, rates = x, []
             for k, rows in enumerate(own):

@@ -167,6 +167,26 @@ def test_fixed_steps_with_weights_equal_the_plain_trainer(
     )
 
 
+@pytest.mark.release_except("FedAvg-2-killed-False")
+@pytest.mark.parametrize(
+    ("name", "sampling", "resuming", "is_large"),
+    [
+        ("FedAvg", 2, "killed", False),
+        ("FedAdam", "cyclic(3)", "resume_from", False),
+        ("SCAFFOLD", 2, "killed", True),
+        ("own FedNova", 2, "resume_from", True),
+        ("FedAvgM top-k", None, "killed", False),
+    ],
+)
+def test_fixed_steps_with_resets_equal_the_plain_trainer(
+    lab, plain, monkeypatch, name, sampling, resuming, is_large
+):
+    changes = {"epochs": None, "client_optimizer": "reset", "optimizer": "adam"}
+    changes |= {"schedule": True, "resuming": resuming, "is_large": is_large}
+    changes |= {"algorithm": name, "sampling": sampling}
+    compare(lab, plain, monkeypatch, DEFAULT | changes)
+
+
 def compare(lab, plain, monkeypatch, options):
     c = SimpleNamespace(**options)
     config, unit = written(c, plain), "rounds" if c.epochs else "steps"

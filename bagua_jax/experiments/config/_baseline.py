@@ -10,7 +10,7 @@ from typing import Any
 
 from bagua_jax.experiments.config import _participation, _rounds, _sharding, names
 from bagua_jax.experiments.config._experiment import ExperimentConfig
-from bagua_jax.experiments.config._lookup import entry, parameters
+from bagua_jax.experiments.config._lookup import entry, parameters, uses_optimizer
 from bagua_jax.experiments.config._methods import AlgorithmConfig
 from bagua_jax.experiments.config.messages import ConfigError
 
@@ -37,6 +37,8 @@ def of(algorithm: AlgorithmConfig, config: ExperimentConfig) -> ExperimentConfig
             # Both leave one worker's steps as they are, but this one has rounds.
             algorithm = dataclasses.replace(algorithm, name="local_sgd")
             fields["client_optimizer"] = "keep"
+    if config._resets_in_steps and not (has_rounds and uses_optimizer(algorithm)):
+        fields["client_optimizer"] = None
     return dataclasses.replace(config, algorithms=(algorithm,), **fields)
 
 

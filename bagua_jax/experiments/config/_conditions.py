@@ -49,8 +49,10 @@ class Conditions:
         participation: The cohort of a round, at most 4,096: a number such as 4, or a
             share such as 0.25, drawn at random; or `cyclic(4)`, in turn. By default all
             workers.
-        per_node: Workers per node. Workers of one node average in full precision, and
-            the algorithm communicates between nodes.
+        per_node: Workers per node. In each exchange, the workers of a node average in
+            full precision, and the algorithm communicates between nodes. In local
+            steps each worker trains alone. For nodes that average their gradients in
+            every step, make each node one worker with a larger `batch_size`.
         where: How the workers run: `simulate` all on one device, or on several devices,
             either in this process (`devices`) or in several (`processes`, started
             by `bagua-jax launch`, mpiexec or srun). With fewer GPUs than workers, each
@@ -89,8 +91,9 @@ class Conditions:
             the algorithm's `local_steps`. Schedules and records then count rounds.
         weighting: Weight of a client in the server's mean. By default `size` with
             `local_epochs`, and otherwise `equal`.
-        client_optimizer: Whether a client's optimizer starts anew in each round. By
-            default `reset` with `local_epochs`; without, it is `keep`.
+        client_optimizer: Whether a worker's optimizer starts anew in each round, of
+            `local_epochs` or of the algorithm's `local_steps`. Its schedule goes on.
+            The default is `reset` with `local_epochs`, and otherwise `keep`.
         batch_size: Samples per worker and batch; `full` takes all that a worker has.
         accumulate: Number of batches whose gradients a worker averages for one step.
         compute: Data type of loss and gradient. With `bfloat16` the parameters stay
@@ -248,11 +251,6 @@ class Conditions:
                 f"{_participation.field_of(self)}: cannot be combined with {name}, "
                 "which is about fixed workers and their links. Remove one of the two."
             )
-        if self.client_optimizer == "reset" and not self.local_epochs:
-            raise ConfigError(
-                "client_optimizer: reset needs local_epochs. Write local_epochs: 1 in "
-                "place of the algorithm's local_steps, or remove the field."
-            )
         if self.local_epochs and not (self.rounds or self.seconds):
             raise ConfigError(
                 "rounds: is required with local_epochs, because clients differ in "
@@ -323,7 +321,13 @@ class Conditions:
     @property
     def _resets_optimizer(self) -> bool:
         """Whether a client's optimizer starts anew in each round."""
-        return self._is_by_rounds and self.client_optimizer != "keep"
+        default = "reset" if self._is_by_rounds else "keep"
+        return (self.client_optimizer or default) == "reset"
+
+    @property
+    def _resets_in_steps(self) -> bool:
+        """Whether it does so every ``local_steps``, inside the worker's transform."""
+        return self._resets_optimizer and not self._is_by_rounds
 
     @property
     def _of_fixed_workers(self) -> str:

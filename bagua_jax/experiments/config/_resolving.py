@@ -17,6 +17,7 @@ from bagua_jax.experiments.config import (
     _formulas,
     _kinds,
     _participation,
+    _resetting,
     _waiting,
     check_value,
     quote,
@@ -60,6 +61,8 @@ def resolve_algorithm(
     if config.local_epochs:
         _participation.require_rounds(algorithm, entry(algorithm.name), known, given)
         given = {**given, declared.round_steps: 1}  # a round is one recorded step
+    if config._resets_in_steps:
+        _resetting.require_rounds(algorithm, known, given, wait)
     resolved: dict[str, Any] = {}
     computed: dict[str, float] = {}
     for name, parameter in known.items():

@@ -15,6 +15,7 @@ from bagua_jax.experiments.config import (
     _clock_rules,
     _own_fields,
     _rounds,
+    _undone,
 )
 from bagua_jax.experiments.config._building import (
     clipped,
@@ -134,7 +135,8 @@ def try_out(run: Run) -> None:
     """Trace one step on a vector, to find errors of the transform before the run.
 
     Each step of a time-varying topology is a branch of the program. All are built, but
-    only a few are traced. This also warns if the run is too short for its algorithm.
+    only a few are traced. This also warns if the run is too short for its algorithm,
+    or if its optimizer undoes the exchanges.
     """
     # Schedules also count an ancestor's steps; and only a timeline converts seconds.
     if run.resume_from or (run.seconds and not run._timeline):
@@ -146,6 +148,7 @@ def try_out(run: Run) -> None:
     trace_step(run)
     _warn_if_too_short(run)
     _check_optimizer(run)
+    _undone.warn_of(run)
 
 
 def _check_optimizer(run: Run) -> None:

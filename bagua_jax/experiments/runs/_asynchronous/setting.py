@@ -70,6 +70,11 @@ def require_suitable(run: Run, setting: Setting) -> None:
             "per_node: works only with `bagua-jax run`, because workers of `async` are "
             f"not grouped into nodes; got {run.per_node}."
         )
+    if run._resets_optimizer:
+        raise ConfigError(
+            "client_optimizer: reset works only with `bagua-jax run` and `sweep`. "
+            "Workers of `async` keep their optimizers, so remove the field."
+        )
     algorithm = run.algorithm
     placement = catalog.entry(algorithm.name).placement
     if setting.exchange == "rounds" and placement != "weight":

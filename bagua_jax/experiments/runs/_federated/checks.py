@@ -38,6 +38,7 @@ def check(run: Run, task: Task, data: Feed, say: Callable[[str], None]) -> None:
     """Check a run without training it; raise ``ConfigError`` with the cure."""
     # A resumed run's schedule also spans its ancestor's steps.
     whole = _building.endless(run) if run.resume_from else run
+    require_resettable(run, task)
     if not _server.has_server(run):
         require_no_server_needed(whole, task)
         return
@@ -82,6 +83,12 @@ def checked_round(
         grid.once("lateness", lambda: lateness.check(roles, task, source))
     memory.require_room(run, roles, functions)
     return functions
+
+
+def require_resettable(run: Run, task: Task) -> None:
+    """Refuse an optimizer that cannot start anew after ``local_steps``."""
+    if run._resets_in_steps and (unfit := _unfit_optimizer(run, task)):
+        raise ConfigError(f"{unfit} Or write client_optimizer: keep.")
 
 
 def require_no_server_needed(run: Run, task: Task) -> None:
@@ -160,10 +167,10 @@ def require_same_rounds(ancestor: Run, run: Run, folder: Path) -> None:
             f"resume_from: {folder} has ended with jobs in flight, which only its own "
             "clock can continue. To take the parameters, use --start-from."
         )
-    if not (ancestor._needs_server or run._needs_server):
-        return
-    here = settings(run)
-    for name, there in settings(ancestor).items():
+    has_clients = ancestor._needs_server or run._needs_server
+    compared = settings if has_clients else _treatment
+    here = compared(run)
+    for name, there in compared(ancestor).items():
         if there != here[name]:
             raise ConfigError(
                 f"resume_from: clients continue their rounds, so {name} must be "

@@ -44,7 +44,9 @@ def _obstacle(roles: Roles, task: Task, source: stepping.Source) -> str:
             "its future."
         )
     optimizer = _building.chain_of(run, task.stacks()).optimizer
-    if run._resets_optimizer and _reads_first(optimizer.init, roles.shapes.params):
+    # With local_steps, a late client's optimizer starts from its true model.
+    starts_on_server = run._resets_optimizer and run._is_by_rounds
+    if starts_on_server and _reads_first(optimizer.init, roles.shapes.params):
         return (
             f"{run.optimizer.name} starts from a copy of the server's model, and late "
             "clients would see its future. Write client_optimizer: keep."

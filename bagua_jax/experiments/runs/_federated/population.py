@@ -60,8 +60,8 @@ class Population:
         return jax.tree.map(lambda x: x[None], self.roles.model(state))
 
     def _is_left_out(self, leaf: Leaf, position: int) -> bool:
-        is_stored = self.roles.is_hosted and not position
-        return leaf.role is Role.RESET or (leaf.role is Role.CLIENT and is_stored)
+        is_stored = leaf.role is Role.CLIENT and self.roles.is_hosted
+        return not position and (is_stored or leaf.role is Role.RESET)
 
     def to_checkpoint(self, state: RoundState, step: int) -> Tree:
         """Return the tree to save after a step."""

@@ -41,6 +41,7 @@ def server_of(
         ConfigError: if the algorithm does not fit its clients, or they the memory.
         RunError: if the runs cannot share a program.
     """
+    checks.require_resettable(run, task)
     if not _server.has_server(run):
         checks.require_no_server_needed(run, task)
         return None

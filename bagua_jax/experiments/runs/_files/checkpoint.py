@@ -31,6 +31,7 @@ from bagua_jax._internal.old_versions import formats
 from bagua_jax._internal.system import durable, nfs
 from bagua_jax.experiments.config import key_of
 from bagua_jax.experiments.config.messages import AGAIN, RunError
+from bagua_jax.experiments.runs._files import migrations
 from bagua_jax.experiments.runs._files.integrity import (
     Document,
     Mark,
@@ -232,7 +233,8 @@ def restore(
     ):
         arrays = _read_arrays(shard_files.read, stored, placed)
     else:  # an earlier version had other fields: convert them in each process's memory
-        state = _state_from_arrays(read_whole(), like, stored.parent)
+        whole = migrations.with_own_counters(read_whole(), placed)
+        state = _state_from_arrays(whole, like, stored.parent)
         arrays = {path: _place(x, placed[path]) for path, x in to_arrays(state).items()}
     return step, from_arrays(arrays, like), marks
 

@@ -6,8 +6,9 @@ version decides. Rows of clients are converted in ``_federated/older_layout.py``
 
 import json
 import re
+from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -63,6 +64,18 @@ def to_current_units(arrays: Arrays, run: Run, writer: Writer, count: int) -> Ar
     rate = float(np.mean(np.array(rates)))
     controls = [x for x in arrays if re.search(r"\[1\]\.(mean_)?control\b", x)]
     return scaled(arrays, controls, 1 / rate if rate else 0.0)
+
+
+def with_own_counters(arrays: Mapping[str, Any], like: Mapping[str, Any]) -> Arrays:
+    """Give each worker a number of its optimizer that version 0.14 stored once.
+
+    That happened on devices, to a counter in a branch on the worker's own gradient.
+    """
+    return dict(arrays) | {
+        path: np.repeat(x, len(like[path]))
+        for path, x in arrays.items()
+        if path.startswith(".opt_state") and not x.ndim and np.ndim(like.get(path)) == 1
+    }
 
 
 def scaled(arrays: Arrays, paths: list[str], factor: float) -> Arrays:

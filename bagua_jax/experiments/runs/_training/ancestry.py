@@ -405,7 +405,9 @@ def _resumed(
             for path, x in to_arrays(state).items()
             if path in arrays
         }
-    state = from_arrays(arrays, state)
+        if source._resets_optimizer:  # between rounds, it has stored no moments
+            arrays = to_arrays(state) | arrays
+    state = from_arrays(migrations.with_own_counters(arrays, to_arrays(state)), state)
     specs = workers.specs(init, initial)
     if path := catalog.optimizer_state_path(run):
         state = _with_schedule_of(like, state, path, lambda: np.int32(counter))

@@ -33,7 +33,7 @@ def applies_to(run: Run) -> bool:
         ("launch --elastic", is_elastic, "replaces the devices when a process dies"),
         ("on_nan: skip", run.on_nan == "skip", "undoes a step after its exchange"),
         ("overlap", run.overlap, "splits the step that has the exchange"),
-        ("per_node", run.per_node > 1, "averages inside a node in every step"),
+        ("per_node", run.per_node > 1, "averages inside a node on its devices"),
     ):
         if is_set:
             raise ConfigError(

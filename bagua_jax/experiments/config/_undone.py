@@ -1,0 +1,48 @@
+"""Warn if a run's optimizer undoes the exchanges of its models."""
+
+import warnings
+
+import jax
+import jax.numpy as jnp
+
+from bagua_jax._internal.in_optax import taking_back
+from bagua_jax._internal.warning import warn
+from bagua_jax.experiments.config import Run, _building, _rounds, names
+from bagua_jax.experiments.config._lookup import entry
+from bagua_jax.experiments.config._waiting import NEVER
+
+_VECTOR = jax.ShapeDtypeStruct((2,), jnp.float32)
+
+
+def warn_of(run: Run) -> None:
+    """Warn if the optimizer computes the model from a copy that no exchange moves."""
+    known = entry(run.algorithm.name)
+    if known.is_optimizer or not known.own_params or run.workers == 1:
+        return
+    # Such an algorithm has exchanged the whole model when the next round begins.
+    has_rounds = _rounds.argument(known) in run.algorithm.arguments
+    ends_rounds = has_rounds and known.sampling is not None
+    if (ends_rounds and run._resets_optimizer) or not _takes_back(run):
+        return
+    cure = (
+        "Exchange gradients, as gradient_allreduce does, or use an optimizer without "
+        "such a copy, like sgd."
+    )
+    if ends_rounds and run.algorithm._wait != NEVER:
+        cure += " Or write client_optimizer: reset, for a new copy in each round."
+    warn(
+        f"algorithms.{run.label}: the optimizer {run.optimizer.name} computes the "
+        "model from a copy in its own state, so it undoes every exchange of models, "
+        f"wholly or in part. {cure}"
+    )
+
+
+def _takes_back(run: Run) -> bool:
+    """Trace the optimizer. A custom one may treat each of the task's leaves apart."""
+    try:
+        with warnings.catch_warnings(action="ignore"):  # the run shows them
+            is_custom = names.is_own(run.optimizer.name)
+            params = _building._model_of(run) if is_custom else _VECTOR
+            return taking_back.by_optimizer(_building.optimizer(run), params)
+    except Exception:  # the run raises it, if it matters
+        return False

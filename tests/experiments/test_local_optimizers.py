@@ -239,3 +239,15 @@ def test_the_advised_config_gives_the_model_of_local_training_on_nodes(lab):
     np.testing.assert_allclose(found["w"], state["each"][0]["w"], atol=1e-5)
     nodes = train(lab, "nodes", **fields, per_node=2)
     assert np.abs(nodes["w"][::2] - found["w"]).max() > 1e-2
+
+
+@pytest.mark.release
+def test_tune_keeps_every_proposal_in_spite_of_both_warnings(lab):
+    entry = {"name": "decentralized", "bucket_bytes": 2**20}
+    fields = {"algorithms": [entry], "optimizer": "cocob(1.0)", "steps": 16}
+    path = lab.config(**fields, where="simulate", per_node=2, output=str(lab.root))
+    flags = "--cluster 2x2 --compute 0.1 --target 1e9 --seeds 1".split()
+    with warnings.catch_warnings(action="default"):
+        status, out, said = lab.main("tune", path, *flags)
+    assert status == 0 and "decentralized: 3 settings" in out
+    assert "undoes every exchange" in said

@@ -40,11 +40,11 @@ def one_bit_adam(
     b1: float = 0.9,
     b2: float = 0.999,
     eps: float = 1e-8,
+    weight_decay: float | None = None,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
     revise_variance: bool = True,
     memory: Memory | None = None,
-    weight_decay: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Adam first, then a frozen variance and momentum in one bit per element.
 
@@ -77,6 +77,9 @@ def one_bit_adam(
         warmup_steps: W, at least 1; static. 15 to 25 % of the run in the paper. Below a
             few times 1/(1 - b2) the frozen variance is too small, because it is not
             corrected for its start at zero, and the step grows by 1/sqrt(1 - b2^W).
+        weight_decay: lambda, 0 or more; ``None`` is 0. As in DeepSpeed and AdamW, every
+            update gets the term -gamma lambda x, which is not sent. It needs ``params``
+            unless it is 0.
         bucket_bytes: target bucket size in bytes, counted in the updates' dtype;
             static. Every part of a bucket has one scale.
         revise_variance: whether v becomes m^2 in entries where the size of m / sqrt(v)
@@ -84,9 +87,6 @@ def one_bit_adam(
             ``False`` is the published rule, by which a rare word can move its row by a
             million learning rates. A spike slows its entries for the rest of the run,
             so clip gradients that spike.
-        weight_decay: lambda, 0 or more; ``None`` is 0. As in DeepSpeed and AdamW, every
-            update gets the term -gamma lambda x, which is not sent. It needs ``params``
-            unless it is 0.
 
     Communication:
         In the warm-up one all-reduce of float32 for each bucket; afterwards one

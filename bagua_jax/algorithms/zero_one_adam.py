@@ -52,11 +52,11 @@ def zero_one_adam(
     b1: float = 0.9,
     b2: float = 0.999,
     eps: float = 1e-8,
+    weight_decay: float | None = None,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
     revise_variance: bool = True,
     memory: Memory | None = None,
-    weight_decay: float | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Adam with few variance updates, and few synchronizations in one bit per element.
 
@@ -106,6 +106,9 @@ def zero_one_adam(
         b2: beta_2, the decay of the second moment, in [0, 1). There are few updates,
             about kappa log2(1 + F/kappa), and v is not bias-corrected: with fewer than
             a few times 1/(1 - b2) updates, steps are too long.
+        weight_decay: lambda, 0 or more; ``None`` is 0. From step F on it also enters
+            the momentum, through u, as in DeepSpeed. With b1 = 0.9, it then acts up to
+            10 times as strongly as AdamW's at H = 1, and 1.8 times at H = 16.
         bucket_bytes: target bucket size in bytes, counted in the updates' dtype;
             static. Every part of a bucket has one scale.
         revise_variance: whether v becomes m^2 in entries where the size of m / sqrt(v)
@@ -117,9 +120,6 @@ def zero_one_adam(
             schedule, it bounds the steps relative to the highest rate so far. If an
             injected number falls by far more than 100 times at once, unsent errors look
             like a spike in every entry; pass the schedule itself.
-        weight_decay: lambda, 0 or more; ``None`` is 0. From step F on it also enters
-            the momentum, through u, as in DeepSpeed. With b1 = 0.9, it then acts up to
-            10 times as strongly as AdamW's at H = 1, and 1.8 times at H = 16.
 
     Returns:
         All workers must start from equal params. The model is computed from the state,

@@ -35,11 +35,11 @@ def specs_without_types(
     try:
         with warnings.catch_warnings(action="ignore"):  # the typed trace shows them
             jaxpr = mapping.trace(workers, step, args, specs, is_typed=False).jaxpr
+        found = specs_by_program(workers, jaxpr, args, specs)
     except Exception:  # the caller has an earlier error to show
         return None
-    if not (mistakes.has_marked_loss(jaxpr) or in_optax.has_algorithm(jaxpr)):
-        return None
-    return specs_by_program(workers, jaxpr, args, specs)
+    has_own_gradients = mistakes.has_marked_loss(jaxpr) or in_optax.has_algorithm(jaxpr)
+    return found if has_own_gradients else None
 
 
 def specs_by_program(workers: Any, jaxpr: Any, args: tuple, specs: list) -> list:

@@ -62,7 +62,7 @@ def test_the_plain_loop_has_every_optimizer_of_configs():
     assert optimizers.OPTIMIZERS.keys() == OPTIMIZERS.keys() - plain.WRAPPERS.keys()
 
 
-@pytest.mark.release_except("galore-local_sgd-simulate", "novograd-*-devices")
+@pytest.mark.release_except("novograd-*-devices", "constant_pause-*-simulate")
 @pytest.mark.parametrize(
     ("algorithm", "where"), [("local_sgd", "simulate"), ("decentralized", "devices")]
 )
@@ -78,7 +78,7 @@ def test_an_optimizer_equals_the_plain_loop_and_resumes(lab, name, algorithm, wh
 
 @pytest.mark.release
 @pytest.mark.parametrize("field", ["overlap", "background"])
-@pytest.mark.parametrize("name", ["dog", "galore", "skip_large"])
+@pytest.mark.parametrize("name", ["dog", "skip_large"])
 def test_an_optimizer_trains_in_a_step_of_several_programs(lab, name, field):
     fields = fields_of(name, "diloco") | {"where": "devices", field: True}
     plain.assert_trained(train(lab, **fields), plain.train(name, "diloco"))
@@ -91,6 +91,7 @@ def specs_of(name):
     return Workers.simulate(N).specs(init, START).opt_state[0]
 
 
+@pytest.mark.quick
 def test_only_leaves_that_come_to_differ_get_a_row_for_each_worker():
     shared, own = jax.P(), jax.P("workers")
     novograd, _ = specs_of("novograd")
@@ -113,6 +114,7 @@ def resolve(fields):
     return catalog.resolve(config.parse_experiment(fields | {"experiment": "e"}))
 
 
+@pytest.mark.quick
 @pytest.mark.release_except("cocob", "sam")
 @pytest.mark.parametrize("name", sorted(OPTIMIZERS.keys() & plain.TAKING_BACK))
 def test_an_optimizer_that_undoes_the_exchange_is_named(name):
@@ -130,7 +132,9 @@ def test_an_optimizer_that_undoes_the_exchange_is_named(name):
 @pytest.mark.release_except("adam-diloco-simulate")
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 @pytest.mark.parametrize("algorithm", ["local_sgd", "diloco"])
-@pytest.mark.parametrize("name", ["adam", "cocob", "galore", "dog", "apply_if_finite"])
+@pytest.mark.parametrize(
+    "name", ["adam", "cocob", "novograd", "dog", "apply_if_finite"]
+)
 def test_a_reset_equals_the_plain_loop_and_resumes(lab, name, algorithm, where):
     fields = fields_of(name, algorithm) | RESET | {"where": where}
     expected = plain.train(name, algorithm, resets=True)

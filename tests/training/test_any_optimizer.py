@@ -90,8 +90,7 @@ def by_local_training(name, algorithm):
 
 
 @pytest.mark.release_except(
-    "galore-data_parallel-local_sgd",
-    "apply_if_finite-loop-decentralized",
+    "mechanize-data_parallel-local_sgd",
     "skip_large-declared_loop-local_sgd",
 )
 @pytest.mark.parametrize(

@@ -55,7 +55,9 @@ def by_optimizer(tx: optax.GradientTransformation, params: Any) -> bool:
 def in_step(
     step: Step, exchanged: Sequence[int], asked: Sequence[int]
 ) -> dict[int, list[int]]:
-    """Return the parameters whose exchange is undone, each with the leaves at fault.
+    """Return the parameters whose exchange is undone, with the leaves that they read.
+
+    Snapshots come first among these leaves.
 
     Args:
         step: a step of one worker.
@@ -74,11 +76,11 @@ def in_step(
         sources = [k for k in read if types[k].size >= types[p].size]
         anchors = [k for k in read if types[k].shape == types[p].shape]
         anchors += [k for k in constants if k != p]
-        if sources and (
-            _is_rebuilt(step, p, anchors)
-            or not _is_read(step, p, sources, trained)
-            or any(_is_pulled(step, p, k) for k in anchors if reads >> k & 1)
-        ):
+        if not sources:
+            continue
+        if pulling := [k for k in anchors if reads >> k & 1 and _is_pulled(step, p, k)]:
+            lost[p] = sorted(sources, key=lambda k: k not in pulling)
+        elif _is_rebuilt(step, p, anchors) or not _is_read(step, p, sources, trained):
             lost[p] = sources
     return lost
 

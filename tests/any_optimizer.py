@@ -12,6 +12,7 @@ import numpy as np
 import optax
 from optax import contrib
 
+from bagua_jax.algorithms import local_sgd
 from bagua_jax.experiments.tasks import Data, Task
 
 N, ROWS, LOCAL_STEPS, STEPS, RATE = 4, 8, 3, 7, 0.05
@@ -100,6 +101,12 @@ def constant_pause(rate):
         ), state
 
     return optax.GradientTransformation(adam.init, update)
+
+
+def with_an_exchange(rate):
+    """Average the models in every step, inside the optimizer."""
+    mean = local_sgd(axis_name="workers", local_steps=1)
+    return optax.chain(optax.adam(rate), mean)
 
 
 def _of_optax():

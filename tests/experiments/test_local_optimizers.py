@@ -98,6 +98,8 @@ def test_only_leaves_that_come_to_differ_get_a_row_for_each_worker():
     assert (novograd.count, novograd.nu["w"]) == (shared, own)
     assert specs_of("adam")[0].count == specs_of("constant_pause")[0].count == shared
     assert specs_of("skip_large")[0].count == own
+    (adam, _), exchange = specs_of("any_optimizer:with_an_exchange")
+    assert adam.count == exchange.count == shared
 
 
 def test_a_counter_that_was_stored_once_is_given_to_each_worker():

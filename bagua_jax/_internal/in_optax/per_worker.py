@@ -106,12 +106,21 @@ def _typed_as_after_steps(
         return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
 
     leaves, structure = jax.tree.flatten(state)
+    own = replication.worker_local(params, axes)
     with warnings.catch_warnings(action="ignore"):  # the step shows them
-        traced = jax.make_jaxpr(step)(*jax.tree.map(untyped, (state, params, params)))
-    inputs = [*map(replication.varying_axes, leaves)]
+        try:  # a collective or an algorithm inside of tx needs the types
+            traced = jax.make_jaxpr(step)(state, own, own)
+        except TypeError as error:
+            if not replication.has_unequal_axes(error):
+                raise
+            traced = jax.make_jaxpr(step)(*jax.tree.map(untyped, (state, own, own)))
+    inputs = [
+        replication.varying_axes(old) | replication.varying_axes(new)
+        for old, new in zip(leaves, traced.out_avals, strict=False)
+    ]
     inputs += [frozenset(axes)] * (len(traced.in_avals) - len(leaves))
     found = differing.after_all_steps(traced, inputs, len(leaves))
     return structure.unflatten(
-        replication.worker_local(jnp.asarray(x), tuple(sorted(own))) if own else x
-        for x, own in zip(leaves, found, strict=True)
+        replication.worker_local(jnp.asarray(x), tuple(sorted(over))) if over else x
+        for x, over in zip(leaves, found, strict=True)
     )

@@ -2,6 +2,9 @@
 
 ``exchange=`` may leave a gradient to XLA's exact sum if that is cheaper. This would
 change the result of other algorithms, such as those with momentum or a delay.
+
+A second mark spares its guard against NaN a pass. A wrapper may lose either mark, which
+costs only bytes or time.
 """
 
 from typing import Any, NamedTuple, TypeVar

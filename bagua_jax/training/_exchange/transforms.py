@@ -13,17 +13,16 @@ from jax.ref import AbstractRef
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax import primitives, processes, resizing
+from bagua_jax import processes, resizing
 from bagua_jax._internal import debugging, jaxprs, placeholders, plain_means
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.precision import wide_dtype
-from bagua_jax._internal.workarounds.fusion import no_fuse
-from bagua_jax.compressors import Compressor, numerics
+from bagua_jax.compressors import Compressor
 from bagua_jax.entries import REGISTRY
 from bagua_jax.primitives import _owned
 from bagua_jax.training import loops
-from bagua_jax.training._exchange import arguments, discarded, trees
+from bagua_jax.training._exchange import arguments, discarded, guard, trees
 from bagua_jax.training._exchange.codecs import SCOPE
 from bagua_jax.training._exchange.grid import Grid
 from bagua_jax.training._exchange.values import Terms
@@ -397,11 +396,7 @@ def average(
         means, new = exchange.update(grads, old, params)
         if not plan.names:
             return new, means, True
-        checked = means if plain_means.hides_nothing(exchange) else (grads, means)
-        flags = list(map(numerics.all_finite, jax.tree.leaves(checked)))
-        is_finite = primitives.all_true(flags, axis_name=workers.axis_name)
-        # Otherwise each kernel that reads the flag would combine all flags again.
-        return new, means, no_fuse(is_finite)
+        return new, means, guard.is_finite(exchange, grads, means, workers.axis_name)
 
     stacks = jax.tree.map(lambda _: workers.spec, plan.types)
     out_specs = stacks, jax.tree.map(lambda _: P(), params), P()
@@ -415,13 +410,7 @@ def average(
         new, means, is_finite = debugging.watched(program)(old, grads, params)
         new = plan.to_dict(new)
         if new:
-            # A trainer that skips an overflow cannot undo this state, so keep the old
-            # one. Inside the program, without the workers' axis, CPUs would copy it.
-            new = {
-                k: jnp.where(is_finite, x, held[k].astype(x.dtype))
-                for k, x in new.items()
-            }
-            means = jax.tree.map(lambda x: jnp.where(is_finite, x, jnp.nan), means)
+            means, new = guard.applied(is_finite, means, new, held)
     means = watch.results(jax.tree.leaves(means))
     if is_exact:
         means = [grid.n * x.astype(wide_dtype(x)) for x in means]

@@ -1,0 +1,37 @@
+"""Keep an algorithm's state in a step that is not finite.
+
+A trainer that skips such a step cannot undo this state. Nothing here branches, so the
+collectives can overlap with compute, and an overflow inside the exchange is seen.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from bagua_jax import primitives
+from bagua_jax._internal import plain_means
+from bagua_jax._internal.workarounds.fusion import no_fuse
+from bagua_jax.compressors import numerics
+from bagua_jax.primitives import AxisName
+
+
+def is_finite(exchange: Any, grads: Any, means: Any, axis_name: AxisName) -> jax.Array:
+    """Return on each worker whether all gradients and their means are finite."""
+    checked = means if plain_means.hides_nothing(exchange) else (grads, means)
+    flags = list(map(numerics.all_finite, jax.tree.leaves(checked)))
+    # Otherwise each kernel that reads the result would combine all flags again.
+    return no_fuse(primitives.all_true(flags, axis_name=axis_name))
+
+
+def applied(
+    is_finite: jax.Array, means: Any, new: Mapping[str, Any], old: Mapping[str, Any]
+) -> tuple[Any, dict[str, jax.Array]]:
+    """Return the means and the new state, or else NaN and the old state.
+
+    The states have a row per worker. If a CPU compiler had to remove that axis, it
+    would not select in place, and would copy the result.
+    """
+    state = {k: jnp.where(is_finite, x, old[k].astype(x.dtype)) for k, x in new.items()}
+    return jax.tree.map(lambda x: jnp.where(is_finite, x, jnp.nan), means), state

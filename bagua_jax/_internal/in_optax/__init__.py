@@ -22,6 +22,12 @@ from bagua_jax._internal.workarounds import flax_keys, unit_axes
 
 _SCOPE = "algorithm."  # of an update's operations; profiles show it
 
+PLACEMENTS: dict[str, str] = {}
+"""The placement of each algorithm, by the name scope of its ``update``."""
+
+MISPLACED = "misplaced_exchange_of_models"
+"""A name scope inside of that one, if the chain changes the algorithm's result."""
+
 
 def fitted(
     factory: Callable[..., Any],
@@ -30,6 +36,7 @@ def fitted(
     needs_every_state: bool = False,
 ) -> Callable[..., Any]:
     """Wrap the factory of an algorithm, whose transforms then check their place."""
+    PLACEMENTS[_SCOPE + factory.__name__] = placement
 
     @functools.wraps(factory)
     def make(*args, **kwargs):
@@ -74,12 +81,14 @@ def _fitted_init(init: Any, algorithm: place.Algorithm, /, *args, **kwargs) -> A
 def _fitted_update(update: Any, algorithm: place.Algorithm, /, *args, **kwargs) -> Any:
     flax_keys.register()
     given = [*args, *(kwargs[k] for k in ("updates", "state") if k in kwargs)]
+    scope = _SCOPE + algorithm.name
     if len(given) >= 2:
         updates, state = given[:2]
         if all(getattr(x, "size", 1) == 0 for x in jax.tree.leaves(updates)):
             return _nothing(updates, algorithm), state
-        place.check(algorithm, updates)
-    with jax.named_scope(_SCOPE + algorithm.name):
+        if place.check(algorithm, updates) and algorithm.placement == "weight":
+            scope += f"/{MISPLACED}"
+    with jax.named_scope(scope):
         return unit_axes.hidden(update)(*args, **kwargs)
 
 

@@ -45,14 +45,15 @@ class Algorithm(NamedTuple):
         return self.placement in ("weight", "local optimizer")
 
 
-def check(algorithm: Algorithm, updates: Any) -> None:
-    """Warn about the first fault among the transforms that called ``update``."""
+def check(algorithm: Algorithm, updates: Any) -> bool:
+    """Warn about the first fault among the callers of ``update``, if there is one."""
     try:
         fault = next(_faults(algorithm, updates), None)
     except Exception:  # this optax is built differently; the program may well be valid
-        return
+        return False
     if fault:
         warning.warn(f"{algorithm.name}: {fault}")
+    return bool(fault)
 
 
 def follows_more_than_sgd(updates: Any) -> bool:

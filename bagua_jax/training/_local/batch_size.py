@@ -42,8 +42,10 @@ class _Case(NamedTuple):
     is_given: bool  # whether the constant is also in the operand's shape, as in a mean
 
 
-def warn_if_built_in(jaxpr: Any, inputs: list[Input], trace_whole: Callable[[], Any]):
-    """Warn if a step uses the size of the global batch as a constant.
+def warn_if_built_in(
+    jaxpr: Any, inputs: list[Input], trace_whole: Callable[[], Any]
+) -> list[str]:
+    """Warn if a step uses the size of the global batch as a constant; list the uses.
 
     Args:
         jaxpr: the step, traced with one worker's rows.
@@ -58,15 +60,17 @@ def warn_if_built_in(jaxpr: Any, inputs: list[Input], trace_whole: Callable[[], 
     own = _uses(jaxpr, sizes)
     suspects = [use for use, cases in own.items() if _is_suspect(use, cases)]
     if not suspects or trace_whole() is None:  # then it is made for one worker's rows
-        return
+        return []
     whole = _uses(trace_whole(), sizes)
-    for use in [use for use in suspects if whole.get(use, own[use]) != own[use]]:
+    built_in = [use for use in suspects if whole.get(use, own[use]) != own[use]]
+    found = [f"{use.line} {use.verb} {use.constant}" for use in built_in]
+    for use in found:
         warning.warn(
-            f"local_training: {use.line} {use.verb} {use.constant}, a constant that "
-            "fits the global batch, but each worker runs the step on its own rows. Set "
-            "the batch size in the step to that of one worker, or read it from the "
-            "batch's shape."
+            f"local_training: {use}, a constant that fits the global batch, but each "
+            "worker runs the step on its own rows. Set the batch size in the step to "
+            "that of one worker, or read it from the batch's shape."
         )
+    return found
 
 
 def _is_suspect(use: _Use, cases: set[_Case]) -> bool:

@@ -36,12 +36,12 @@ def call(step: Callable[..., Any], state: Any, args: tuple, kwargs: dict) -> Any
 
     The parts are then put together again in the result, so that it contains the state.
     """
-    takes_parts = type(state) is tuple and _fits(step, (*state, *args), kwargs)
-    if not takes_parts or _fits(step, (state, *args), kwargs):
+    if not takes_parts(step, state, args, kwargs):
         try:
             return step(state, *args, **kwargs)
         except Exception as error:
-            if takes_parts and succeeds(lambda: step(*state, *args, **kwargs)):
+            may_take_parts = _fits_parts(step, state, args, kwargs)
+            if may_take_parts and succeeds(lambda: step(*state, *args, **kwargs)):
                 error.add_note(
                     "local_training: the step got the state as one tuple, because its "
                     "signature allows that. To give it the parts one by one, pass its "
@@ -57,6 +57,16 @@ def call(step: Callable[..., Any], state: Any, args: tuple, kwargs: dict) -> Any
     for k in places[:1]:
         return (*result[:k], result[k : k + size], *result[k + size :])
     return result
+
+
+def takes_parts(step: Any, state: Any, args: tuple, kwargs: dict) -> bool:
+    """Return whether a step accepts the state only as several arguments."""
+    fits_whole = _fits(step, (state, *args), kwargs)
+    return not fits_whole and _fits_parts(step, state, args, kwargs)
+
+
+def _fits_parts(step: Any, state: Any, args: tuple, kwargs: dict) -> bool:
+    return type(state) is tuple and _fits(step, (*state, *args), kwargs)
 
 
 def succeeds(attempt: Callable[[], Any]) -> bool:

@@ -4,6 +4,7 @@ import functools
 import operator
 import weakref
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
 import jax
@@ -44,6 +45,9 @@ from bagua_jax.training.workers import Workers
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 _FREQUENT = 8  # number of edits after consecutive steps that causes a warning
+
+listener: ContextVar[Callable[..., None] | None] = ContextVar("listener", default=None)
+"""``compare`` sets it, and gets ``(step, state, inputs, named)`` before a step runs."""
 
 
 def _with_transfers(method: _Method) -> _Method:
@@ -93,22 +97,21 @@ class LocalStep:
         self._host = host.mesh_for(workers) if background else None
         self._exchanges = Exchanges(overlap=self._host is not None)
         self._equal = equal_arrays.EqualArrays(workers.mesh)
-        self._variants = Variants(
-            Settings(
-                train_step=train_step,
-                algorithm=algorithm,
-                workers=workers,
-                params=params,
-                metrics=metrics,
-                noise=noise if workers.shape[0] > 1 else "equal",
-                batch_axes=batch_axes,
-                donate=donate,
-                undoes=self._undoes,
-                host=self._host,
-                exchanges=self._exchanges,
-                draws=self.draws,
-            )
+        self._settings = Settings(
+            train_step=train_step,
+            algorithm=algorithm,
+            workers=workers,
+            params=params,
+            metrics=metrics,
+            noise=noise if workers.shape[0] > 1 else "equal",
+            batch_axes=batch_axes,
+            donate=donate,
+            undoes=self._undoes,
+            host=self._host,
+            exchanges=self._exchanges,
+            draws=self.draws,
         )
+        self._variants = Variants(self._settings)
         self._started: Arrays | None = None  # weak references to the result of `init`
         self._last_call = LastCall()
         self._calls = 0
@@ -130,6 +133,8 @@ class LocalStep:
         Returns:
             The state of all workers. Each device gets only its shard of it.
         """
+        if notify := listener.get():
+            notify(self, state, inputs, named)
         if is_local_state(state):
             raise ValueError(
                 "local_training: init needs the trainer's ordinary state, got the "
@@ -154,6 +159,8 @@ class LocalStep:
         Raises:
             RuntimeError: if an earlier call has overwritten the state.
         """
+        if notify := listener.get():
+            notify(self, state, inputs, named)
         self._restarts = 0 if is_local_state(state) else self._restarts + 1
         if self._restarts == 3:
             warning.warn(

@@ -58,6 +58,7 @@ class Settings:
     exchanges: Exchanges
     draws: dict[str, set[str]]
     doubts: list[str] = dataclasses.field(default_factory=list)  # about batch_axes
+    built_in: list[str] = dataclasses.field(default_factory=list)  # see `batch_size`
     # Names of arrays, from all traces so far; see `uses`.
     unexchanged: set[str] = dataclasses.field(default_factory=set)
     buffers: set[str] = dataclasses.field(default_factory=set)
@@ -204,7 +205,8 @@ class Variant:
             warning.warn(doubt)
         self._report_draws(found.draws)
         whole = tracing.with_all_rows(step, ordinary, form, types)
-        batch_size.warn_if_built_in(traced.jaxpr, inputs, whole)
+        built_in = batch_size.warn_if_built_in(traced.jaxpr, inputs, whole)
+        settings.built_in.extend(built_in)
         shard_rows.warn_if_divided_twice(
             traced.jaxpr, ordinary.types, settings.workers, whole
         )

@@ -327,6 +327,7 @@ INTERNALS = {
         "theory._derived.step",
         "theory._derived.traffic",
         "theory._proofs",
+        "training._checking.flows",
         "training._exchange",
         "training._global_batch.batch_axes",
         "training._global_batch.custom_backward",

@@ -1,1 +1,6 @@
-"""Compare a step that uses either door with the plain step."""
+"""Compare a training step before and after an edit that adds an algorithm.
+
+:mod:`.steps` runs a step on copies, :mod:`.matching` pairs the results of two steps,
+and :mod:`.comparison` finds those that differ. :mod:`.verdicts` says why, with the
+:mod:`.facts` that :mod:`.programs` reads from a step's jaxpr.
+"""

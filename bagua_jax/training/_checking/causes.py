@@ -1,0 +1,203 @@
+"""Name the cause of a difference and its cure, from the facts about two programs."""
+
+import numpy as np
+from jax.tree_util import keystr
+
+from bagua_jax.training._checking.arrays import Path
+from bagua_jax.training._checking.comparison import Comparison
+from bagua_jax.training._checking.facts import Program
+
+# --- why even a right edit changes the step ---
+
+USE_SGD = "For this check, use plain SGD without clipping."
+OWN_OPTIMIZER = (
+    f"each worker applies Adam or clipping to its own gradient alone. {USE_SGD}"
+)
+OWN_CLIPPING = "each worker clips its own gradient. For this check, turn clipping off."
+OWN_NOISE = (
+    "each worker draws its own random numbers, as for dropout. For this check, turn "
+    "the noise off, and use plain SGD without clipping."
+)
+OWN_NOISE_OR_CLIPPING = (
+    "each worker clips its own gradient, or adds its own noise to it. For this check, "
+    "use plain SGD without clipping and noise."
+)
+OWN_STATISTICS = (
+    "each worker takes batch statistics, or the count of its tokens, from its own "
+    "rows. For this check, freeze the statistics, give the workers equal counts, and "
+    "use plain SGD without clipping."
+)
+
+# --- mistakes ---
+
+_GLOBAL_LOSS = (
+    "Keep the loss of the global batch under your own jax.jit, and pass the workers: "
+    "bagua_jax.value_and_grad(loss_fn, workers)."
+)
+_OWN_BATCH_SIZE = (
+    "Each worker runs the step on its own rows, so take a mean over them, and read the "
+    "batch size from their shape."
+)
+_EVERY_STEP = "local_sgd(local_steps=1, axis_name=...)"
+
+NO_MEAN_OVER_ROWS = (
+    "it is not a mean over rows: it divides by a count of samples or tokens, or uses "
+    f"statistics of the batch. {_GLOBAL_LOSS}"
+)
+READS_OWN_GRADIENT = (
+    "the steps agree if all workers get the same rows, so a line clips, logs or picks "
+    "one worker's own gradient. Call the algorithm where the pmean was, before that "
+    "line and before the optimizer."
+)
+UNEQUAL_WEIGHTS = (
+    "the steps agree only if all workers get the same rows, so some rows count more "
+    "than others. Check that each row reaches one worker, and that no line copies one "
+    "device's values to the others."
+)
+UNDECLARED = (
+    "differs between devices, but out_specs or out_axes declare it equal, so a "
+    "checkpoint would hold one device's copy. Give each device its own state: replace "
+    "shard_map by bagua_jax.data_parallel, or give pmap's state a device axis."
+)
+
+
+def in_program(new: Program) -> str:
+    """Name a mistake that the exact algorithm can hide; or return ""."""
+    if new.sent_twice:
+        return (
+            f"the collective at {new.sent_twice} sends in full what the algorithm "
+            "exchanges, so the edit saves nothing. Remove it."
+        )
+    if new.has_one_gradient:
+        return (
+            "all workers compute the same gradient, so the exchange saves nothing. "
+            "Give each worker its own part of the batch, with in_specs or batch_axes, "
+            "and let no pmean precede the algorithm."
+        )
+    if new.is_misplaced:
+        return (
+            "a transform changes the result of the algorithm, which exchanges models "
+            "and must come last. Write optax.chain(optimizer, algorithm)."
+        )
+    return ""
+
+
+def of_idle_check(plain: Program, new: Program) -> str:
+    """Name a limit or a check that other batches would show; or return ""."""
+    if new.placements != {"gradient"} or not plain.is_known:
+        return ""
+    if plain.reads_own_gradient or not new.reads_own_gradient:
+        return ""
+    return (
+        f"the steps agree on this batch, but {new.reads_own_gradient} clips or checks "
+        "one worker's own gradient, and the plain step uses their mean. Call the "
+        "algorithm where the pmean was, or put it first in the chain."
+    )
+
+
+def of_own_model(k: Path, new: Program) -> str:
+    """Say why a parameter differs between the workers."""
+    if new.is_known and not new.placements:
+        cause = (
+            "no algorithm exchanges it. Call algorithm.update where the pmean was, and "
+            "use its result; or chain the algorithm with the optimizer."
+        )
+    elif new.exchanges_models:
+        cause = (
+            "this step does not exchange it. Let the algorithm cover all trained "
+            f"arrays (params= in local_training), and use {_EVERY_STEP} for this check."
+        )
+    else:
+        cause = (
+            "each worker trains it alone. Check that the algorithm gets all gradients "
+            "or models, over all axes of the batch, and that the step uses its result."
+        )
+    return f"the workers end with different values of {keystr(k)}: {cause}"
+
+
+def of_other_noise(new: Program) -> str:
+    """Say why the noise differs, if the workers have none of their own."""
+    if not new.has_same_noise:
+        return "the steps draw different random numbers. Give them the same keys."
+    if new.local_workers:
+        cure = 'If they are noise, pass noise="all" to local_training.'
+    else:
+        cure = _GLOBAL_LOSS
+    return f"the workers draw the same random numbers for different rows. {cure}"
+
+
+def of_summed_gradient(plain: Program) -> str:
+    """Describe a plain ``shard_map`` whose ``pmean`` changes nothing."""
+    return (
+        f"the plain step's gradient is {plain.averages_a_sum} times the mean, because "
+        "jax.grad in shard_map has summed it before the pmean"
+    )
+
+
+def on_equal_rows(found: Comparison, plain: Program, new: Program, shards: int) -> str:
+    """Name the cause of a difference that remains if all workers get the same rows."""
+    first, loss = found.wrong[0], found.matching.loss
+    factor = found.limits[first].factor(found.moved[first]) or 0
+
+    def has_factor(x: float) -> bool:
+        return shards > 1 and bool(np.isclose(factor, x, max(found.rules.rtol, 1e-3)))
+
+    if new.built_in:
+        return f"{new.built_in[0]}. {_OWN_BATCH_SIZE}"
+    if has_factor(1 / shards) and (first == loss or loss in found.sums):
+        return (
+            "the loss is a sum over rows, or divides by the size of the global batch. "
+            f"{_OWN_BATCH_SIZE}"
+        )
+    if first == loss and has_factor(shards):
+        return "it is summed over the workers. Return a mean over the worker's rows."
+    if first == loss:
+        return _of_loss(new)
+    if first in found.matching.metrics:
+        return "the steps compute it in different ways, or from compressed values."
+    if count := plain.averages_a_sum:
+        return (
+            f"{of_summed_gradient(plain)}. The edit gives the mean, so multiply SGD's "
+            f"learning rate by {count}, and divide a limit for clipping by {count}."
+        )
+    if has_factor(shards):
+        return (
+            "the gradients are wrong: they are summed over the workers, and not "
+            "averaged. Remove the psum, or the factor."
+        )
+    return _of_gradients(new)
+
+
+def _of_loss(new: Program) -> str:
+    if new.is_known:
+        return (
+            "the steps compute different losses, or the loss depends on the number of "
+            "rows, as one over pairs of rows does."
+        )
+    return (
+        "the steps compute different losses, or the workers draw the same random "
+        "numbers for different rows. Pass the jitted steps to learn which."
+    )
+
+
+def _of_gradients(new: Program) -> str:
+    if new.local_workers:
+        return (
+            "the step depends on the number of its rows, or the exchange is not exact. "
+            f"For this check, wrap the plain step itself with {_EVERY_STEP}."
+        )
+    if new.gathers_in_loss:
+        return (
+            "the gradients are wrong, or they are compressed. If the loss gathers "
+            "sharded weights, the algorithm averages different shards. Write the step "
+            "with jit and shardings instead, and pass exchange=."
+        )
+    if new.exchanges_models:
+        return (
+            "the gradients are wrong, or the exchange is not exact. For this check, "
+            f"use {_EVERY_STEP}."
+        )
+    return (
+        "the gradients are wrong, or they are compressed. For the exact mean, use "
+        "gradient_allreduce(axis_name=...), also as exchange=."
+    )

@@ -1,0 +1,188 @@
+"""Find the results in which two steps differ by more than rounding."""
+
+import dataclasses
+import functools
+import math
+from collections.abc import Collection, Iterator
+from typing import NamedTuple
+
+import numpy as np
+
+from bagua_jax.training._checking import arrays
+from bagua_jax.training._checking.arrays import Floats, Mean, Path
+from bagua_jax.training._checking.differences import (
+    Tolerance,
+    change,
+    earlier_value,
+    perturbed,
+)
+from bagua_jax.training._checking.matching import Matching
+from bagua_jax.training._checking.steps import Results, Step
+
+
+class Rules(NamedTuple):
+    """What counts as equal.
+
+    Attributes:
+        rtol: a relative difference that always counts as rounding.
+        epsilon: the relative size of the plain step's rounding errors.
+        allows_sums: whether a number of each worker may be its term of a sum, such as
+            its count of tokens.
+        local_workers: as in :class:`.Program`. Such a term then lacks a worker axis if
+            it is a constant, such as the number of rows.
+        models: the number of models that each call may add up. That rounds the weights,
+            and not only their updates.
+    """
+
+    rtol: float
+    epsilon: float
+    allows_sums: bool
+    local_workers: int
+    models: int
+
+
+class Comparison:
+    """The results of two steps, as means over the workers.
+
+    Attributes:
+        steps: the plain and the new step.
+        has_states: whether both return their state, so that they can be called again.
+        plain: the results of the plain step.
+        new: those of the new step that it has, too; by the same paths.
+        moved: their changes in the new step.
+        sums: the numbers among them that are sums, and over how many workers.
+        apart: the arrays that differ between workers in the new step only.
+    """
+
+    def __init__(
+        self,
+        steps: tuple[Step, Step],
+        matching: Matching,
+        rules: Rules,
+        results: tuple[Results, Results] | None = None,
+    ):
+        """Run the steps, unless their ``results`` are given."""
+        self.steps, self.matching, self.rules = steps, matching, rules
+        results = results or (steps[0].run(), steps[1].run())
+        self.has_states = all(x.state_at is not None for x in results)
+        plain = matching.of_plain(results[0])
+        self.plain = _values(plain)
+        new = matching.of_new(results[1], self.plain)
+        self.new = _values(new)
+        self.start = matching.start(steps[0].state)
+        self._earlier = {
+            k: earlier_value(x, self.start)
+            for k, x in self.plain.items()
+            if k not in matching.metrics
+        }
+        self.moved = self._changes(self.new, self.start)
+        additions = rules.models * steps[0].calls
+        self._exact = {
+            k: Tolerance.of(self.plain[k], x, rules.rtol, additions)
+            for k, x in self._changes(self.plain, self.start).items()
+        }
+        self.sums = self._find_sums()
+        for k, count in self.sums.items():
+            self.moved[k] = count * self.moved[k]
+        self.apart = [
+            k
+            for k in self.arrays
+            if self._is_apart(k, new[k]) and not self._is_apart(k, plain[k])
+        ]
+
+    def of(self, plain: Step, new: Step) -> "Comparison":
+        """Compare other forms of the same steps."""
+        return Comparison((plain, new), self.matching, self.rules)
+
+    @property
+    def arrays(self) -> list[Path]:
+        """The results of both steps, except for the metrics."""
+        return [k for k in self.new if k not in self.matching.metrics]
+
+    @functools.cached_property
+    def limits(self) -> dict[Path, Tolerance]:
+        """The tolerance of each result, with measured rounding if that is needed."""
+        limits = self._exact
+        if all(limits[k].allows(x) for k, x in self.moved.items()):
+            return limits
+        for step in self._perturbed():
+            found = self.changes_in(step)
+            limits = {k: limits[k].widened(found[k]) for k in limits}
+        return limits
+
+    @functools.cached_property
+    def wrong(self) -> list[Path]:
+        """The results that differ: the loss, then arrays, then the other metrics."""
+        loss, *others = self.matching.metrics
+        paths = [loss, *self.arrays, *others]
+        return [k for k in paths if not self.limits[k].allows(self.moved[k])]
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether the loss is finite, and no result is NaN."""
+        losses = self.plain[self.matching.loss], self.new[self.matching.loss]
+        results = [*self.plain.values(), *self.new.values()]
+        has_nan = any(np.isnan(np.asarray(x, np.float64)).any() for x in results)
+        return not has_nan and bool(np.isfinite(np.array(losses, np.float64)).all())
+
+    def has_moved(self, k: Path) -> bool:
+        """Return whether the plain step changes an array by more than its spacing."""
+        return self._exact[k].is_decisive
+
+    def error(self, paths: Collection[Path]) -> float:
+        """Return the relative error of the change of some arrays, taken together."""
+        if not set(paths) <= set(self.moved):
+            return np.inf
+        plain = [self._exact[k].plain for k in paths]
+        errors = [self.moved[k] - self._exact[k].plain for k in paths]
+        return math.hypot(*map(np.linalg.norm, errors)) / math.hypot(
+            *map(np.linalg.norm, plain)
+        )
+
+    def changes_in(self, plain: Step) -> Floats:
+        """Run the plain step on other arguments, and return its changes."""
+        results = _values(self.matching.of_plain(plain.run()))
+        return self._changes(results, self.matching.start(plain.state))
+
+    def _changes(self, results: Floats, start: Floats) -> Floats:
+        return {
+            k: change(results[k], start, self._earlier.get(k))
+            for k in self.plain
+            if k in results
+        }
+
+    def _find_sums(self) -> dict[Path, int]:
+        counts = (
+            dict.fromkeys(self.new, self.rules.local_workers) | self.matching.workers
+        )
+        has_arrays = any(x.ndim for x in self.new.values())  # they show the gradients
+        return {
+            k: count
+            for k, count in counts.items()
+            if self.rules.allows_sums and has_arrays and count
+            if not self.new[k].ndim and k not in self.matching.parameters
+            if not self._exact[k].allows(self.moved[k])
+            if self._exact[k].allows(count * self.moved[k])
+        }
+
+    def _is_apart(self, k: Path, x: Mean) -> bool:
+        limit = self._exact[k]
+        return x.spread is not None and not limit.allows(limit.plain + x.spread)
+
+    def _perturbed(self) -> Iterator[Step]:
+        """Yield the plain step six times, with other last bits in state and batch."""
+        plain, size = self.steps[0], max(self.rules.epsilon, 2.0**-20)
+        is_stack = bool(self.matching.copies)
+        for seed in range(3):
+            for sign in (1, -1):
+                rng = np.random.default_rng(seed)
+                perturb = functools.partial(perturbed, size=sign * size, rng=rng)
+                of_state = functools.partial(perturb, is_stack=is_stack)
+                of_batch = functools.partial(perturb, is_stack=False)
+                state = arrays.changed(plain.state, of_state)
+                inputs = arrays.changed(plain.inputs[0], of_batch), *plain.inputs[1:]
+                yield dataclasses.replace(plain, state=state, inputs=inputs)
+
+
+def _values(means: dict[Path, Mean]) -> Floats:
+    return {k: x.value for k, x in means.items()}

@@ -1,0 +1,61 @@
+"""The facts about a step that its program shows, and its results cannot.
+
+They choose between the causes of a difference, and show mistakes that the exact
+algorithm or one batch hides. A step that cannot be traced has none.
+"""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+from bagua_jax.training._checking.arrays import Path
+from bagua_jax.training._checking.rows import Cut
+
+
+@dataclasses.dataclass
+class Program:
+    """Facts about a step.
+
+    Attributes:
+        is_known: whether the step could be traced.
+        local_workers: the number of workers if it is one of ``local_training``, or 0.
+        is_per_process: whether it is a ``pmap`` over several processes. JAX traces that
+            on the devices of this process alone.
+        parameters: the paths of the arrays in the state that gradients are added to.
+        placements: those of the algorithms in it, such as ``"weight"``.
+        cuts: how the workers divide arrays of each shape.
+        draws: the primitives that draw random numbers outside of the algorithms.
+        has_own_noise: whether a worker draws other numbers than the others.
+        has_same_noise: whether there is a draw that all workers repeat.
+        draws_in_loop: whether it draws in a ``while``, which constants may never end.
+        sent_twice: the line of a collective that sends what the algorithm sends, too.
+        has_one_gradient: whether the algorithm gets the same values on all workers.
+        reads_own_gradient: an operation that clips or checks a worker's own gradient.
+        is_misplaced: whether a chain changes the result of an exchange of models.
+        averages_a_sum: if it averages gradients that JAX has summed, over how many.
+        gathers_in_loss: whether the loss gathers what the algorithm's workers hold.
+        built_in: the lines of a local step that use the size of the global batch.
+    """
+
+    is_known: bool = False
+    local_workers: int = 0
+    is_per_process: bool = False
+    parameters: set[Path] = dataclasses.field(default_factory=set)
+    placements: set[str] = dataclasses.field(default_factory=set)
+    cuts: dict[tuple[int, ...], Cut] = dataclasses.field(default_factory=dict)
+    draws: set[Any] = dataclasses.field(default_factory=set)
+    has_own_noise: bool = False
+    has_same_noise: bool = False
+    draws_in_loop: bool = False
+    sent_twice: str = ""
+    has_one_gradient: bool = False
+    reads_own_gradient: str = ""
+    is_misplaced: bool = False
+    averages_a_sum: int = 0
+    gathers_in_loss: bool = False
+    built_in: Sequence[str] = ()
+
+    @property
+    def exchanges_models(self) -> bool:
+        """Whether each worker takes its own step, and then exchanges its model."""
+        return not self.placements.isdisjoint({"weight", "local optimizer"})

@@ -1,0 +1,230 @@
+"""Decide whether an edit is right.
+
+Two experiments separate a mistake from a difference that even a right edit has: the
+steps run without noise (:mod:`.noise`), and with the same rows on all workers
+(:mod:`.rows`). A right edit with the exact algorithm agrees if both are applied.
+"""
+
+import dataclasses
+import itertools
+
+import numpy as np
+from jax.tree_util import keystr
+
+from bagua_jax.training._checking import causes, noise, steps, wording
+from bagua_jax.training._checking.arrays import Path
+from bagua_jax.training._checking.comparison import Comparison
+from bagua_jax.training._checking.facts import Program
+from bagua_jax.training._checking.rows import Rows
+
+_MOST_CALLS = 128  # until a parameter moves: two updates of 64 micro-batches
+_ADAM_ERROR = 0.01  # of its update, if the gradients are scaled and its epsilon is not
+
+
+def until_parameters_move(first: Comparison) -> Comparison:
+    """Compare more calls if the first one only prepares an update.
+
+    At the learning rate 0 and among micro-batches, one call cannot show whether workers
+    that differ will agree on the parameters.
+    """
+    matching = first.matching
+    parameters = matching.parameters
+    is_open = parameters and first.has_states and (first.apart or matching.unmatched)
+    if not is_open or not first.is_finite or any(map(first.has_moved, parameters)):
+        return first
+    runs = itertools.islice(first.steps[0].runs(), _MOST_CALLS)
+    for calls, results in enumerate(map(matching.of_plain, runs), 1):
+        if any(np.any(results[k].value != first.plain[k]) for k in parameters):
+            return first.of(*(dataclasses.replace(x, calls=calls) for x in first.steps))
+    return first
+
+
+@dataclasses.dataclass(frozen=True)
+class Judge:
+    """Gives the verdict on two steps.
+
+    Attributes:
+        plain: the program of the plain step.
+        new: that of the new step.
+        rows: how the workers divide the arguments.
+    """
+
+    plain: Program
+    new: Program
+    rows: Rows
+
+    def verdict(self, found: Comparison) -> str:
+        """Return the first line of the report."""
+        if text := wording.not_finite(found):
+            return text
+        if cause := causes.in_program(self.new) or self._hidden_by_mean(found):
+            return f"different: {cause}"
+        if not found.wrong:
+            cause = causes.of_idle_check(self.plain, self.new)
+            return f"different: {cause}" if cause else wording.agreement(found)
+        if self._differs_only_in_moments(found):
+            return (
+                f"equal: {wording.same_loss(found)}, and so are the parameters. The "
+                "optimizer's state is smaller here: "
+                f"{causes.of_summed_gradient(self.plain)}."
+            )
+        if self.plain.draws or self.new.has_own_noise:
+            return self._with_noise(found)
+        return self._explain(found, found)
+
+    @property
+    def _has_own_gradients(self) -> bool:
+        """Whether a right edit lets the step see each worker's own gradient."""
+        return self.new.exchanges_models or "optimizer" in self.new.placements
+
+    def _hidden_by_mean(self, found: Comparison) -> str:
+        """Name an array that differs between the workers, and should not."""
+        matching = found.matching
+        for k in filter(matching.parameters.__contains__, found.apart):
+            return causes.of_own_model(k, self.new)
+        with_rows = matching.stacked | matching.workers.keys()
+        for k in found.apart:
+            if k not in with_rows and (self.new.exchanges_models or not found.wrong):
+                return f"{keystr(k)} {causes.UNDECLARED}"
+        # A loss that follows the update reads Adam's moments, which rightly differ.
+        if matching.parameters and matching.loss in found.wrong:
+            return ""
+        suspects = [k for k in found.apart if k in with_rows]
+        if (k := _read_by_next_loss(found, suspects)) is None:
+            return ""
+        cause = causes.of_own_model(k, self.new)
+        return f"the loss of a second step shows that {cause}"
+
+    def _differs_only_in_moments(self, found: Comparison) -> bool:
+        """Return whether the plain gradient is n times the mean, without any effect."""
+        count, parameters = self.plain.averages_a_sum, found.matching.parameters
+        factors = [found.limits[k].factor(found.moved[k]) or 0 for k in found.wrong]
+        return (
+            count > 0
+            and found.matching.loss not in found.wrong
+            and bool(np.isclose(factors, 1 / count, rtol=0.02).any())
+            and any(map(found.has_moved, parameters))
+            and found.error(parameters) < _ADAM_ERROR
+        )
+
+    def _with_noise(self, found: Comparison) -> str:
+        """Explain a difference between steps that draw random numbers."""
+        loss, new = found.matching.loss, self.new
+        may_be_noise = loss in found.wrong or self._has_own_gradients
+        quiet = self._without_noise(found)
+        if quiet is None:
+            if may_be_noise and new.has_own_noise and not new.built_in:
+                return wording.expected(found, causes.OWN_NOISE)
+            return self._explain(found, found)
+        if loss not in found.wrong:
+            if quiet.wrong or not may_be_noise:
+                return self._explain(found, quiet)
+            # Without noise, a gradient may also be too small to be clipped.
+            return wording.expected(found, causes.OWN_NOISE_OR_CLIPPING)
+        if loss not in quiet.wrong and not new.has_own_noise:
+            return wording.mistake(found, causes.of_other_noise(new))
+        if not quiet.wrong or self._differs_only_in_moments(quiet):
+            return wording.expected(found, causes.OWN_NOISE)
+        return (
+            f"{self._explain(quiet, quiet)} Noise, such as dropout, differs too, and "
+            "was off for these numbers."
+        )
+
+    def _without_noise(self, found: Comparison) -> Comparison | None:
+        if self.plain.draws_in_loop or self.new.draws_in_loop:
+            return None
+        if self.plain.is_per_process:
+            return None
+        draws = self.plain.draws | self.new.draws
+        quiet = [noise.without(step, draws) for step in found.steps]
+        compared = steps.attempt(lambda: found.of(*quiet))
+        return compared if compared and compared.is_finite else None
+
+    def _explain(self, found: Comparison, quiet: Comparison) -> str:
+        """Explain a difference; ``quiet`` compares the same steps without any noise."""
+        alike = quiet.of(*(self.rows.repeating(step, 0) for step in quiet.steps))
+        # Without a program, only the workers' own optimizer states show such an edit.
+        if self._has_own_gradients or (found.apart and not self.new.is_known):
+            return self._with_own_gradients(found, quiet, alike)
+        first = found.wrong[0]
+        if not alike.is_finite or first in alike.wrong:
+            return wording.mistake(found, self._fault(found))
+        if first == found.matching.loss:
+            return wording.mistake(found, causes.NO_MEAN_OVER_ROWS)
+        text = wording.mistake(found, causes.READS_OWN_GRADIENT)
+        if self.new.is_known:
+            return text
+        return f"{text} Before an exchange of models that is right. {causes.USE_SGD}"
+
+    def _with_own_gradients(
+        self, found: Comparison, quiet: Comparison, alike: Comparison
+    ) -> str:
+        """Judge an edit that only has to agree in ``alike``, on equal rows."""
+        matching = found.matching
+        if matching.loss in found.wrong or not alike.is_finite:
+            reason = causes.OWN_STATISTICS
+        elif "optimizer" in self.new.placements:
+            reason = causes.OWN_CLIPPING
+        else:
+            reason = causes.OWN_OPTIMIZER
+        if not alike.is_finite or self._differs_only_in_moments(alike):
+            return wording.expected(found, reason)
+        if alike.wrong and alike.apart and not self.new.is_known:
+            return wording.expected(found, causes.OWN_NOISE)
+        if alike.wrong:
+            return (
+                "different: with the same rows on all workers, "
+                f"{wording.difference(alike)}: {self._fault(alike)}"
+            )
+        if (k := self._linear_and_wrong(quiet)) is not None:
+            return wording.mistake(quiet, causes.UNEQUAL_WEIGHTS, k)
+        if set(found.wrong) <= set(matching.metrics[1:]):
+            return (
+                f"{wording.agreement(found)} The result {keystr(found.wrong[0])} "
+                "differs, because each worker computes it from its own rows."
+            )
+        if matching.parameters and matching.parameters.isdisjoint(found.wrong):
+            reason = causes.OWN_STATISTICS
+        return wording.expected(found, reason)
+
+    def _linear_and_wrong(self, quiet: Comparison) -> Path | None:
+        """Find a difference in a result that is the mean of its values on all shards.
+
+        The workers' own gradients and statistics cannot explain that one.
+        """
+        plain, shards = quiet.steps[0], self.rows.shards
+        means = dict.fromkeys(quiet.wrong, np.zeros(()))
+        for shard in range(shards):
+            own = quiet.changes_in(self.rows.repeating(plain, shard))
+            means = {k: x + own[k] / shards for k, x in means.items()}
+        for k, mean in means.items():
+            limit = quiet.limits[k]
+            is_the_mean = limit._replace(plain=mean).allows(quiet.moved[k])
+            if limit.allows(mean) and not is_the_mean:
+                return k
+        return None
+
+    def _fault(self, found: Comparison) -> str:
+        return causes.on_equal_rows(found, self.plain, self.new, self.rows.shards)
+
+
+def _read_by_next_loss(found: Comparison, suspects: list[Path]) -> Path | None:
+    """Find an array whose mean over the workers gives the next step another loss."""
+    if not suspects or not found.has_states:
+        return None
+    matching = found.matching
+
+    def next_loss(averaged: list[Path]) -> float:
+        results = found.steps[1].run_once_more([matching.pairs[k] for k in averaged])
+        return float(matching.of_new(results, found.plain)[matching.loss].value)
+
+    own = next_loss([])
+
+    def matters(paths: list[Path]) -> bool:
+        return abs(next_loss(paths) - own) > found.rules.rtol * abs(own)
+
+    if not matters(suspects):
+        return None
+    while half := len(suspects) // 2:
+        suspects = suspects[:half] if matters(suspects[:half]) else suspects[half:]
+    return suspects[0]

@@ -24,7 +24,7 @@ EDITS = {
     name: fenced_blocks(SECTIONS[anchor])[0].text
     for name, anchor in re.findall(r"^\[(.+)\]: (#.+)", PAGE, re.M)
 }
-COUNT = fenced_blocks(PAGE)[-1].text
+CHECK, REPORT = (block.text for block in fenced_blocks(PAGE)[-2:])
 LOOPS = "pmap", "shard_map", "jit"
 ROWS = re.findall(r"^\| [^|]+ \| `(.+?)` \| (.+) \| (.+) \| (.+) \|$", PAGE, re.M)
 CELLS = {
@@ -155,8 +155,15 @@ class Script:
             return self.place(saving.from_arrays(dict(arrays), like=self.first))
 
     def count(self, state: Any) -> float:
-        names = {"bagua_jax": bagua_jax, "step": self.step, "batch": self.batch(0)}
-        return eval(COUNT, names | {"state": state})
+        compiled = self.step.lower(state, self.batch(0)).compile()
+        return bagua_jax.wire.count(compiled).bytes_per_worker
+
+    def check(self, old: "Script", capsys) -> str:
+        """Run the page's check against the unedited script; return what it prints."""
+        names = {"bagua_jax": bagua_jax, "batch": self.batch(0)}
+        names |= {"old_step": old.step, "old_state": old.place(old.first)}
+        exec(CHECK, names | {"step": self.step, "state": self.place(self.first)})
+        return capsys.readouterr().out
 
 
 class Outcome(NamedTuple):
@@ -213,6 +220,41 @@ def test_an_exact_algorithm_gives_the_unedited_loss(row, exact, loop):
     script = Script(loop, cell, exact, "optax.sgd(0.5)")
     loss = script.test_loss(script.train(script.place(script.first), 0, 6))
     assert loss == pytest.approx(unedited("optax.sgd(0.5)", 6).loss, rel=1e-5)
+
+
+EXACT = {
+    "bytegrad": "gradient_allreduce()",
+    "powersgd": "gradient_allreduce()",
+    "local_sgd": "local_sgd(local_steps=1)",
+    "qadam": "qadam(1e-3)",
+}
+
+
+@pytest.mark.release_except("bytegrad-pmap", "local_sgd-shard_map", "local_sgd-jit")
+@pytest.mark.parametrize("name", [x for x in CELLS if x.partition("-")[0] in EXACT])
+def test_the_check_prints_the_report_of_the_page_for_each_kind_of_step(name, capsys):
+    loop, cell, _ = CELLS[name]
+    exact = EXACT[name.partition("-")[0]]
+    optimizer = "optax.adam(1e-3)" if "qadam" in name else "optax.sgd(0.5)"
+    # The unedited shard_map has four times the mean gradient.
+    old_optimizer = optimizer.replace(
+        "0.5", "0.5 / 4" if loop == "shard_map" else "0.5"
+    )
+    old = Script(loop, "", exact, old_optimizer)
+    new = Script(loop, cell.replace("[codec]", "[codec] `algorithm`"), exact, optimizer)
+    said = new.check(old, capsys).splitlines()
+    verdict, sent, _ = REPORT.splitlines()
+    assert said[0].startswith(verdict.partition(", and")[0]), said
+    assert said[1].startswith(sent.partition("plain")[0])
+    if name == "bytegrad-pmap":
+        assert said[:2] == [verdict, sent]
+
+
+@pytest.mark.release
+def test_the_check_counts_the_bytes_of_the_real_algorithm(capsys):
+    new = Script(*CELLS["bytegrad-pmap"], "optax.sgd(0.5)")
+    said = new.check(Script("pmap", "", EXACT["bytegrad"], "optax.sgd(0.5)"), capsys)
+    assert re.search(r"^bytes per worker: plain 98,310, new .* \(0.2\dx\)", said, re.M)
 
 
 def test_the_unedited_shard_map_has_n_times_the_mean_gradient():

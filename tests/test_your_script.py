@@ -250,7 +250,6 @@ def test_the_check_prints_the_report_of_the_page_for_each_kind_of_step(name, cap
         assert said[:2] == [verdict, sent]
 
 
-@pytest.mark.release
 def test_the_check_counts_the_bytes_of_the_real_algorithm(capsys):
     new = Script(*CELLS["bytegrad-pmap"], "optax.sgd(0.5)")
     said = new.check(Script("pmap", "", EXACT["bytegrad"], "optax.sgd(0.5)"), capsys)

@@ -175,9 +175,9 @@ class _Quantizer:
             codes = materialize(codes, is_private=True)
         return self.decode(codes, payload.ranges, like.dtype)
 
-    @property
-    def decompress(self) -> InBlocks:
-        return InBlocks(self.blocks)
+    def decompress(self, payload: BlockwisePayload, like: Any) -> jax.Array:
+        """Decode a vector; pickles of released versions name this method."""
+        return InBlocks(self.blocks)(payload, like)
 
 
 def blockwise(
@@ -311,4 +311,4 @@ def blockwise(
         attained=attained,
         max_error=(2 if stochastic else 1) / steps,
     )
-    return Compressor(stateless, quantizer.compress, quantizer.decompress, facts)
+    return Compressor(stateless, quantizer.compress, InBlocks(quantizer.blocks), facts)

@@ -118,7 +118,8 @@ def _quantizer_of(compressor: Compressor) -> _Quantizer | None:
     quantizer = getattr(compressor.compress, "__self__", None)
     if not isinstance(quantizer, _Quantizer) or quantizer.stochastic:
         return None
-    return quantizer if compressor.decompress == quantizer.decompress else None
+    is_own = compressor.decompress in (InBlocks(quantizer.blocks), quantizer.decompress)
+    return quantizer if is_own else None
 
 
 def _of_similar_lengths(

@@ -8,7 +8,7 @@ import optax
 from jax.tree_util import keystr
 from optax.contrib import MuonDimensionNumbers
 
-from bagua_jax._internal import plain_means, warning
+from bagua_jax._internal import traits, warning
 from bagua_jax._internal.extra_args import on_parts
 
 __all__ = [
@@ -93,7 +93,7 @@ def stacked(
         >>> step(stacked(tx))["layers"].tolist()
         [[[0.0, 2.0], [0.0, 4.0]]]
     """
-    hides_nothing = plain_means.hides_nothing(tx)
+    own_traits = traits.of(tx)
     tx = optax.with_extra_args_support(tx)
     names = (layers,) if isinstance(layers, str) else tuple(layers)
 
@@ -165,7 +165,7 @@ def stacked(
         return new, structure.unflatten(leaves)
 
     new = optax.GradientTransformationExtraArgs(init_fn, update_fn)
-    return plain_means.declare_nothing_hidden(new) if hides_nothing else new
+    return traits.declare(new, own_traits)
 
 
 def layers_of(tree: Any, names: Names, caller: str) -> list[str | None]:

@@ -2,9 +2,6 @@
 
 ``exchange=`` may leave a gradient to XLA's exact sum if that is cheaper. This would
 change the result of other algorithms, such as those with momentum or a delay.
-
-A second mark spares its guard against NaN a pass. A wrapper may lose either mark, which
-costs only bytes or time.
 """
 
 from typing import Any, NamedTuple, TypeVar
@@ -43,19 +40,3 @@ def declare(transform: T, share: float, shared_range: int = 0) -> T:
 def declared(transform: Any) -> PlainMean | None:
     """Return the mark of a transform, or ``None``."""
     return getattr(getattr(transform, "update", None), "_plain_mean", None)
-
-
-def is_exact(transform: Any) -> bool:
-    """Return whether a transform is marked as the exact mean."""
-    return declared(transform) == PlainMean(1.0)
-
-
-def declare_nothing_hidden(transform: T) -> T:
-    """Mark a transform whose result is only finite if all workers' gradients are."""
-    transform.update._hides_nothing = True  # type: ignore[attr-defined]
-    return transform
-
-
-def hides_nothing(transform: Any) -> bool:
-    """Return whether a transform has that mark. A guard then reads only its result."""
-    return getattr(getattr(transform, "update", None), "_hides_nothing", False)

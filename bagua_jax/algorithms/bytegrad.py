@@ -5,7 +5,7 @@ from typing import NamedTuple
 import optax
 
 from bagua_jax import buckets
-from bagua_jax._internal import checks, plain_means
+from bagua_jax._internal import checks, plain_means, traits
 from bagua_jax._internal.arguments import require_integer
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import gradients
@@ -124,6 +124,6 @@ def bytegrad(
         return mean, ByteGradState(error)
 
     tx = gradients.transform(caller, init, step, axis_name, bucket_bytes)
-    tx = plain_means.declare_nothing_hidden(tx)
+    tx = traits.declare(tx, traits.Traits(hides_nothing=True))
     shared_range = bucket_bytes if error_feedback == "none" and block is None else 0
     return plain_means.declare(tx, plain_means.share_of(compressor), shared_range)

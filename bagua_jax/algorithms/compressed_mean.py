@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, resizing
-from bagua_jax._internal import plain_means
+from bagua_jax._internal import plain_means, traits
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax._storage import warn_of_zeros
 from bagua_jax.aggregators import Aggregator
@@ -208,5 +208,5 @@ def _transform(
     if aggregator is not None or compatibility.is_stateful(compressor):
         return tx
     if is_cast(compressor):
-        tx = plain_means.declare_nothing_hidden(tx)
+        tx = traits.declare(tx, traits.Traits(hides_nothing=True))
     return plain_means.declare(tx, plain_means.share_of(compressor))

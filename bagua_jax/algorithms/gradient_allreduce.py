@@ -3,7 +3,7 @@
 import optax
 
 from bagua_jax import buckets, primitives
-from bagua_jax._internal import plain_means
+from bagua_jax._internal import plain_means, traits
 from bagua_jax.algorithms import gradients
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
@@ -67,4 +67,5 @@ def gradient_allreduce(
         return primitives.exact_mean(grads, plan, axis_name=axis_name), state
 
     tx = gradients.transform("gradient_allreduce", init, step, axis_name, bucket_bytes)
+    tx = traits.declare(tx, traits.Traits(is_linear=True, hides_nothing=True))
     return plain_means.declare(tx, 1.0)

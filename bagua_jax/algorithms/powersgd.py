@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, primitives, resizing
-from bagua_jax._internal import checks, plain_means, precision, warning
+from bagua_jax._internal import checks, precision, traits, warning
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax._internal.workarounds.decompositions import qr
 from bagua_jax._internal.workarounds.fusion import materialize
@@ -307,7 +307,7 @@ def powersgd(
         return structure.unflatten(mean), PowerSGDState(count, bases, errors)
 
     tx = gradients.transform(caller, init, step, axis_name)
-    return plain_means.declare_nothing_hidden(tx)
+    return traits.declare(tx, traits.Traits(hides_nothing=True))
 
 
 def _unit_columns(right: jax.Array, old: jax.Array) -> jax.Array:

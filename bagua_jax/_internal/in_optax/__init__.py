@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal import one_copy, plain_means
+from bagua_jax._internal import one_copy, plain_means, traits
 from bagua_jax._internal.in_optax import injection, place, templates
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.workarounds import flax_keys, unit_axes
@@ -44,7 +44,7 @@ def fitted(
         if not isinstance(tx, optax.GradientTransformation):
             return tx
         axis_name = kwargs.get("axis_name", ())
-        is_exact = plain_means.is_exact(tx)
+        is_exact = plain_means.declared(tx) == plain_means.PlainMean(1.0)
         algorithm = place.Algorithm(
             factory.__name__, placement, axis_name, takes_updates, is_exact
         )
@@ -58,7 +58,7 @@ def fitted(
         functools.update_wrapper(new.init, tx.init)
         functools.update_wrapper(new.update, tx.update)  # also copies its marks
         getattr(new, "__dict__", {}).update(getattr(tx, "__dict__", {}))
-        return new
+        return traits.declare(new, traits.of(tx))
 
     injection.hide_added_defaults(make)
     return make

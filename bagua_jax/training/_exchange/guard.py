@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from bagua_jax import primitives
-from bagua_jax._internal import plain_means
+from bagua_jax._internal import traits
 from bagua_jax._internal.workarounds.fusion import no_fuse
 from bagua_jax.compressors import numerics
 from bagua_jax.primitives import AxisName
@@ -19,7 +19,7 @@ from bagua_jax.primitives import AxisName
 
 def is_finite(exchange: Any, grads: Any, means: Any, axis_name: AxisName) -> jax.Array:
     """Return on each worker whether all gradients and their means are finite."""
-    checked = means if plain_means.hides_nothing(exchange) else (grads, means)
+    checked = means if traits.of(exchange).hides_nothing else (grads, means)
     flags = list(map(numerics.all_finite, jax.tree.leaves(checked)))
     # Otherwise each kernel that reads the result would combine all flags again.
     return no_fuse(primitives.all_true(flags, axis_name=axis_name))

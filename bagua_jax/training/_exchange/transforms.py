@@ -14,7 +14,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import processes, resizing
-from bagua_jax._internal import debugging, jaxprs, placeholders, plain_means
+from bagua_jax._internal import debugging, jaxprs, placeholders, traits
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.precision import wide_dtype
@@ -382,14 +382,14 @@ def average(
     scale = None if loss_scale is None or not plan.names else jnp.asarray(loss_scale)
     # The parts add up to the gradient, and an algorithm averages. An encoder multiplies
     # them by n as it reads them. The exact mean has none, so its reader multiplies.
-    is_exact = not plan.names and plain_means.is_exact(exchange)
+    is_linear = traits.of(exchange).is_linear
 
     def as_gradient(t: Terms) -> jax.Array:
         # n times a part may overflow float16. State is kept in float32 or wider.
         parts = t.as_sent()
         is_narrow = parts.dtype == jnp.bfloat16 and not plan.names
         parts = parts.astype(parts.dtype if is_narrow else wide_dtype(parts))
-        parts = parts if is_exact else grid.n * parts
+        parts = parts if is_linear else grid.n * parts
         return parts if scale is None else parts / scale.astype(parts.dtype)
 
     def step(old, grads, params):
@@ -412,7 +412,7 @@ def average(
         if new:
             means, new = guard.applied(is_finite, means, new, held)
     means = watch.results(jax.tree.leaves(means))
-    if is_exact:
+    if is_linear:
         means = [grid.n * x.astype(wide_dtype(x)) for x in means]
     if scale is not None:
         means = [x * scale.astype(x.dtype) for x in means]

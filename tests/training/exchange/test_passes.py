@@ -210,6 +210,7 @@ def test_a_transposed_view_of_a_sharded_weight_is_gathered_in_its_own_order():
 def hiding(exchange):
     """Return an exchange with the same state, which replaces NaN by zero."""
 
+    @functools.wraps(exchange.update)
     def update(grads, state, params=None):
         return exchange.update(jax.tree.map(jnp.nan_to_num, grads), state, params)
 

@@ -22,7 +22,7 @@ from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._internal.system import durable, local_folders, nfs
 from bagua_jax.processes import shard_files
 from bagua_jax.resizing import resize, spread
-from bagua_jax.training._local.layout import is_local_state
+from bagua_jax.training._local.state.layout import is_local_state
 from bagua_jax.training.loops import Loop, spec_leaves
 from bagua_jax.training.workers import Workers
 

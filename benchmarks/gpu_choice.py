@@ -12,7 +12,7 @@ import jax
 
 from bagua_jax import Workers, wire
 from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments._costs import gpu_memory
+from bagua_jax.experiments._estimates import gpu_memory
 from bagua_jax.experiments.config import catalog
 from benchmarks import gpu_sizes, gpu_traffic
 

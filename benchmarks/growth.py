@@ -230,7 +230,7 @@ def faults(numbers: Mapping[str, Found], memory: Mapping[str, Found]) -> list[st
 def draw(numbers: Mapping[str, Found], memory: Mapping[str, Found]) -> None:
     """Plot every algorithm's costs, coloured by family; all-reduce is black."""
     from bagua_jax.experiments import studies
-    from bagua_jax.experiments._reports.figures import drawing
+    from bagua_jax.experiments._reports.drawing.figures import drawing
 
     places = [
         ("workers n", WORKERS, [at(n, LARGE) for n in WORKERS]),

@@ -400,7 +400,7 @@ MUTATIONS = {
     ),
     "master weights undo the exchange": Mutation(
         "no leaf is recognized as a copy of a parameter",
-        "bagua_jax/training/_local/ties.py",
+        "bagua_jax/training/_local/analysis/ties.py",
         "return not renamed and difference",
         "return False and difference",
         "tests/training/local/test_ties.py -k master",
@@ -577,7 +577,7 @@ MUTATIONS = {
     ),
     "one copy too many": Mutation(
         "the first copy of an undivided array counts as repeated",
-        "bagua_jax/training/_local/by_node.py",
+        "bagua_jax/training/_local/state/by_node.py",
         "(m - 1) * whole <=",
         "m * whole <=",
         "tests/training/local/test_background_nodes.py -k a_node_has_the_numbers_that",

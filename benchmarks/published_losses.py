@@ -10,8 +10,8 @@ from pathlib import Path
 import numpy as np
 
 from bagua_jax.experiments import studies
-from bagua_jax.experiments._costs import losses
-from bagua_jax.experiments._reports.figures import drawing
+from bagua_jax.experiments._estimates import losses
+from bagua_jax.experiments._reports.drawing.figures import drawing
 
 FIGURE = Path(__file__).parents[1] / "experiments" / "figures" / "published_losses.png"
 # From experiments/findings/side_by_side.md: 30,720 parameters, 8 workers, 30 steps.

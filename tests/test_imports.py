@@ -185,7 +185,7 @@ FLOORS = (
     ("_former",),
     ("_commands",),
     ("studies",),
-    ("_costs",),
+    ("_estimates",),
     ("_reports", "_catalog"),
     ("runs",),
     ("_data",),
@@ -231,6 +231,26 @@ def test_the_clock_has_one_door_to_the_costs():
     clock = [m for m in MODULES if m.startswith("bagua_jax.experiments.runs._clock")]
     used = {name for m in clock for _, name in _uses_of(m) if name.startswith(costs)}
     assert used == {f"{costs}.counted.Costs"}
+
+
+@pytest.mark.parametrize(
+    "package", ["experiments._reports", "experiments._commands", "training._local"]
+)
+def test_folders_import_down_the_list_in_their_package(package: str):
+    prefix = f"bagua_jax.{package}."
+    text = MODULES[prefix[:-1]].read_text("utf-8")
+    depth = {x: k for k, x in enumerate(re.findall(r"^- ``(\w+)``:", text, re.M))}
+
+    def folder(name: str) -> str:
+        return name.removeprefix(prefix).partition(".")[0]
+
+    upward = [
+        f"{module}:{line} uses {name}"
+        for module in MODULES
+        for line, name in _uses_of(module)
+        if depth.get(folder(name), len(depth)) < depth.get(folder(module), 0)
+    ]
+    assert depth and upward == []
 
 
 def test_modules_of_experiments_import_each_other_without_a_cycle():
@@ -333,11 +353,11 @@ INTERNALS = {
         "training._global_batch.custom_backward",
         "training._global_batch.interpreter",
         "training._local.background.graph",
-        "training._local.batch_size",
+        "training._local.checks.batch_size",
         "training._local.inner_maps",
-        "training._local.marks",
-        "training._local.shard_rows",
-        "training._local.uses",
+        "training._local.analysis.marks",
+        "training._local.checks.shard_rows",
+        "training._local.analysis.uses",
         "training._local.worker",
         "training._per_worker.mistakes",
         "training._per_worker.sample_weights",

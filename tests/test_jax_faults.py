@@ -137,7 +137,7 @@ def test_a_sharded_vmap_of_a_convolution_stays_on_each_device():
     assert not re.search(r" (all-[a-z-]+|collective-permute)\(", compiled.as_text())
 
 
-@fault("training._local.arrivals, which waits in a handler of XLA's FFI")
+@fault("training._local.arrays.arrivals, which waits in a handler of XLA's FFI")
 def test_a_program_on_cpus_with_a_callback_is_started_without_waiting_for_it():
     threads = []
 
@@ -185,7 +185,7 @@ assert (jax.jit(mean)(jnp.ones((2, 8), jnp.bfloat16)) == 1).all()
     assert_ends_well(program, "Invalid binary instruction opcode copy")
 
 
-@fault("training._local.forks, which warns")
+@fault("training._local.checks.forks, which warns")
 def test_a_permute_on_cpus_waits_only_for_the_devices_that_take_its_branch():
     program = """
 def step(x):
@@ -221,7 +221,9 @@ def start(function, seconds):
 """
 
 
-@fault("training._local.transfers.receipt, which adds operations to small programs")
+@fault(
+    "training._local.arrays.transfers.receipt, which adds operations to small programs"
+)
 def test_a_small_program_on_cpus_is_started_without_waiting_for_its_message():
     program = """
 if not me:

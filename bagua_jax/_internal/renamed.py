@@ -38,7 +38,59 @@ __all__ = [
     "translate_flags",
 ]
 
+_REGROUPED = {
+    "experiments._reports.html": "opening page page_curves",
+    "experiments._reports.drawing": (
+        "aligned bars colors drawn effect_figures facets figures heat_maps layout "
+        "loss_figures theory_lines"
+    ),
+    "experiments._reports.tables": "columns effect_tables export result_tables",
+    "experiments._reports.results": (
+        "baselines contrasts earlier effects fairness pipeline ranking standings"
+    ),
+    "experiments._reports.time_and_bytes": (
+        "clock costs hosts origins rounds simulated traffic waiting work"
+    ),
+    "experiments._reports.quality": "curves direction metrics percent stalled",
+    "experiments._reports.settings": (
+        "comparison grid object_names question seeds selection"
+    ),
+    "experiments._reports.other_logs": (
+        "curve_fields curve_names curve_records curve_repairs curve_series "
+        "curves_from_files"
+    ),
+    "experiments._commands.python_calls": (
+        "compare_call compared from_python objects problem_fields usual_names"
+    ),
+    "experiments._commands.lifecycle": "ending idle_flags list_flags process usage",
+    "experiments._commands.comparisons": (
+        "compare_axes compare_figure compare_flags compare_question comparing "
+        "config_runs"
+    ),
+    "experiments._commands.sweeps": (
+        "code_copy job_checks sbatch submission sweep_runs"
+    ),
+    "experiments._commands.shared": "base fields task_flags terminal",
+    "training._local.state": (
+        "by_node changing editing exchange interrupts layout model_copy selection"
+    ),
+    "training._local.checks": (
+        "algorithm_checks batch_size equal_arrays forks shard_rows"
+    ),
+    "training._local.analysis": (
+        "batches calling explicit_axes marks ties tracing uses"
+    ),
+    "training._local.arrays": "arrivals by_name objects placing transfers trees",
+}
+"""Folders, and their modules that 0.14.0 had in the package above."""
+
 MODULES: Mapping[str, str] = {
+    **{
+        f"{folder.rpartition('.')[0]}.{name}": f"{folder}.{name}"
+        for folder, names in _REGROUPED.items()
+        for name in names.split()
+    },
+    "experiments._costs": "experiments._estimates",
     "_internal.accelerators": "_internal.system.accelerators",
     "_internal.added_fields": "_internal.old_versions.added_fields",
     "_internal.children": "_internal.system.children",
@@ -541,7 +593,7 @@ class _Redirect:
         self._real, self._names = real, names
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
-        if "._internal." not in spec.name:  # users did not choose such a path
+        if "._" not in spec.name:  # users did not choose such a path
             _warn(spec.name, self._real.name)
         module = importlib.import_module(self._real.name)
         return None if self._names else module

@@ -21,11 +21,11 @@ from bagua_jax import Workers
 from bagua_jax._internal.renamed import replaced_by
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments._costs import plan
-from bagua_jax.experiments._costs.lowering import Place
+from bagua_jax.experiments._estimates import plan
+from bagua_jax.experiments._estimates.lowering import Place
 from bagua_jax.experiments._reports import report
-from bagua_jax.experiments._reports.comparison import Comparison, Result
-from bagua_jax.experiments._reports.curves import cumulative
+from bagua_jax.experiments._reports.quality.curves import cumulative
+from bagua_jax.experiments._reports.settings.comparison import Comparison, Result
 from bagua_jax.experiments.config import ExperimentConfig, Run, catalog, claims
 from bagua_jax.experiments.config.messages import RunError, describe_exception
 from bagua_jax.experiments.runs import finished
@@ -397,7 +397,7 @@ def _load_results(results: Summaries) -> list[Result]:
     return found
 
 
-@replaced_by("bagua_jax.experiments._reports.curves.cumulative")
+@replaced_by("bagua_jax.experiments._reports.quality.curves.cumulative")
 def cumulative_bytes(steps: np.ndarray, wire: Mapping[str, Any]) -> np.ndarray:
     """Count the total bytes of a worker after each step, warm-up included."""
     names = {"warmup": "warmup_bytes_per_worker", "steady": "bytes_per_worker"}
@@ -429,7 +429,7 @@ def write_report(
     report.write(config, title, compared, failures, console)
 
 
-@replaced_by("bagua_jax.experiments._costs.plan.make")
+@replaced_by("bagua_jax.experiments._estimates.plan.make")
 def make_plans(
     config: ExperimentConfig,
     cluster: Cluster,

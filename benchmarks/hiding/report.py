@@ -12,8 +12,8 @@ import numpy as np
 from bagua_jax import network, planning
 from bagua_jax._internal.text.columns import columns
 from bagua_jax.experiments import studies
-from bagua_jax.experiments._costs import advice
-from bagua_jax.experiments._reports.figures import drawing
+from bagua_jax.experiments._estimates import advice
+from bagua_jax.experiments._reports.drawing.figures import drawing
 from benchmarks.hiding.model import (
     EXCHANGES,
     LAYOUTS,

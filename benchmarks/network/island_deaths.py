@@ -277,7 +277,7 @@ def predict(method: str, found: dict, restart_s: float | None) -> int:
 
 
 def show(found: dict, figure: Path) -> None:
-    from bagua_jax.experiments._reports.figures import drawing
+    from bagua_jax.experiments._reports.drawing.figures import drawing
 
     possible = (found["seconds"] / (SLEEP_S + found["compute_s"])).sum()
     print(

@@ -32,7 +32,7 @@ from typing import Any, NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from bagua_jax.experiments._reports.figures import drawing
+from bagua_jax.experiments._reports.drawing.figures import drawing
 from benchmarks.network import asynchronous, lab, machine, ours, problem, theirs
 
 # WARM_UP steps cover compilation, and the warm-ups of QAdam and post-local SGD.

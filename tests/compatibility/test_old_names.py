@@ -220,6 +220,13 @@ def test_warnings_name_replacements_that_exist():
         assert pkgutil.resolve_name(name), name
 
 
+def test_moved_private_modules_serve_pickles_without_a_warning():
+    for old in renamed.MODULES:
+        if "._" in old:
+            new = importlib.import_module(f"bagua_jax.{renamed._paths(old)[-1]}")
+            assert pickle.loads(f"cbagua_jax.{old}\n__doc__\n.".encode()) is new.__doc__
+
+
 def test_moved_internal_modules_serve_copies_and_pickles_without_a_warning():
     for old, new in renamed.MODULES.items():
         if old.startswith("_internal."):

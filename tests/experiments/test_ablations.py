@@ -11,8 +11,12 @@ import pytest
 from matplotlib.figure import Figure
 
 from bagua_jax import experiments, network, wire
-from bagua_jax.experiments._reports import costs, effects, page_curves, seeds, sweep
-from bagua_jax.experiments._reports.standings import Standings
+from bagua_jax.experiments._reports import sweep
+from bagua_jax.experiments._reports.html import page_curves
+from bagua_jax.experiments._reports.results import effects
+from bagua_jax.experiments._reports.results.standings import Standings
+from bagua_jax.experiments._reports.settings import seeds
+from bagua_jax.experiments._reports.time_and_bytes import costs
 from bagua_jax.experiments.config import ConfigError
 from bagua_jax.experiments.config.sweep import grid_of
 from bagua_jax.experiments.runs._training import sameness

@@ -16,7 +16,7 @@ import pytest
 
 from bagua_jax.asynchrony import Folder, read_records
 from bagua_jax.experiments import config
-from bagua_jax.experiments._reports import page
+from bagua_jax.experiments._reports.html import page
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._files import checkpoint, folders, integrity
 from bagua_jax.experiments.runs._training import asynchronous

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments._reports import report
-from bagua_jax.experiments._reports.comparison import Result
+from bagua_jax.experiments._reports.settings.comparison import Result
 from bagua_jax.experiments.config import ConfigError, catalog, claims
 from bagua_jax.experiments.config.claims import Verdict
 from bagua_jax.experiments.runs._files import integrity

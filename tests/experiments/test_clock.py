@@ -7,7 +7,7 @@ import pytest
 
 from bagua_jax import network
 from bagua_jax.experiments import config
-from bagua_jax.experiments._reports import clock
+from bagua_jax.experiments._reports.time_and_bytes import clock
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config.messages import ConfigError
 

@@ -14,7 +14,7 @@ from bagua_jax import Workers, experiments, saving
 from bagua_jax._internal.system import busy_files, local_folders
 from bagua_jax.asynchrony import stores
 from bagua_jax.experiments import cli
-from bagua_jax.experiments._commands import objects
+from bagua_jax.experiments._commands.python_calls import objects
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._files import checkpoint, integrity
 

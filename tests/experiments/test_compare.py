@@ -10,13 +10,10 @@ from scipy import stats
 
 from bagua_jax import network, wire
 from bagua_jax.experiments import load
-from bagua_jax.experiments._reports import (
-    aligned,
-    figures,
-    page,
-    ranking,
-    seeds,
-)
+from bagua_jax.experiments._reports.drawing import aligned, figures
+from bagua_jax.experiments._reports.html import page
+from bagua_jax.experiments._reports.results import ranking
+from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments.config import ConfigError
 from bagua_jax.experiments.config.networks import network_of
 from bagua_jax.experiments.runs.finished import Finished
@@ -282,7 +279,7 @@ def test_curves_of_other_programs_are_compared_with_ours(lab):
 
 
 def test_a_gap_ends_above_its_rounding():
-    from bagua_jax.experiments._reports import figures
+    from bagua_jax.experiments._reports.drawing import figures
 
     _, panel = figures.subplots()
     panel.plot([1, 1e-4, 1e-8, 1e-12, 0, 2e-16, -1e-16, 1e-31])

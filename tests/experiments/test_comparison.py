@@ -6,7 +6,8 @@ import shutil
 import pytest
 
 from bagua_jax.experiments import cli
-from bagua_jax.experiments._reports import comparison, report
+from bagua_jax.experiments._reports import report
+from bagua_jax.experiments._reports.settings import comparison
 from bagua_jax.experiments.config import catalog
 
 MORE = {

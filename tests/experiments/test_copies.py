@@ -10,7 +10,7 @@ from bagua_jax.algorithms import REGISTRY
 from bagua_jax.entries import Entry
 from bagua_jax.experiments import config, load
 from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments._reports import clock
+from bagua_jax.experiments._reports.time_and_bytes import clock
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.runs._accounting import rounds
 

@@ -21,7 +21,7 @@ KEYS = re.compile(
     r"|link_parts|samples_by_step|sample_unit|clock/(?!seconds)\w+|\w*_per_worker"
 )
 OTHERS = {
-    "_costs/wire.py": "prints a count of its own",
+    "_estimates/wire.py": "prints a count of its own",
     "config/claims.py": "a claim names a key, and configs cannot import runs",
     "runs/_files/corrections.py": "finds the faults of earlier versions",
     "studies/frontier.py": "times its own, scaled messages",

@@ -8,8 +8,11 @@ import warnings
 import numpy as np
 import pytest
 
-from bagua_jax.experiments._reports import curves_from_files
-from bagua_jax.experiments._reports.curves_from_files import read_curve, read_curves
+from bagua_jax.experiments._reports.other_logs import curves_from_files
+from bagua_jax.experiments._reports.other_logs.curves_from_files import (
+    read_curve,
+    read_curves,
+)
 from bagua_jax.experiments.config.messages import RunError
 
 pytestmark = pytest.mark.quick

@@ -14,8 +14,9 @@ from bagua_jax import experiments, network
 from bagua_jax._internal.extra_args import extra_args, starts_from_init
 from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments._costs import search
-from bagua_jax.experiments._reports import clock, page, traffic
+from bagua_jax.experiments._estimates import search
+from bagua_jax.experiments._reports.html import page
+from bagua_jax.experiments._reports.time_and_bytes import clock, traffic
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.runs._accounting import links, totals
 from bagua_jax.experiments.runs._training import summary

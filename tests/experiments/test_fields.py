@@ -8,7 +8,7 @@ import pytest
 from bagua_jax.experiments._commands import asynchronous
 from bagua_jax.experiments._data import inputs
 from bagua_jax.experiments._data.feed import feed
-from bagua_jax.experiments._reports import seeds
+from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments.config import Conditions, _own_fields
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._asynchronous.worker import Trainer

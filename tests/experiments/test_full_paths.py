@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments._reports import earlier
+from bagua_jax.experiments._reports.results import earlier
 from bagua_jax.experiments.config import ConfigError, sweep
 
 pytestmark = pytest.mark.quick

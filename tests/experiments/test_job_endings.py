@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from bagua_jax.experiments._commands import sbatch
+from bagua_jax.experiments._commands.sweeps import sbatch
 from bagua_jax.experiments._reports import sweep as tables
 from bagua_jax.experiments.runs._processes import machine
 from bagua_jax.experiments.runs._training import devices, loop, recovery

@@ -11,7 +11,7 @@ from bagua_jax import algorithms, experiments
 from bagua_jax.experiments import config
 from bagua_jax.experiments._catalog import examples, manual
 from bagua_jax.experiments._commands import tune
-from bagua_jax.experiments._reports import direction, stalled
+from bagua_jax.experiments._reports.quality import direction, stalled
 from bagua_jax.experiments.config import catalog, optimizers
 from bagua_jax.experiments.runs.finished import Finished
 

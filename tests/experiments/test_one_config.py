@@ -12,7 +12,7 @@ from bagua_jax import experiments, theory
 from bagua_jax.algorithms import gradient_allreduce
 from bagua_jax.entries import algorithm
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments._commands import task_flags
+from bagua_jax.experiments._commands.shared import task_flags
 from bagua_jax.experiments.config import ConfigError, _unreached, catalog, sweep
 from bagua_jax.experiments.runs import _fields
 

@@ -12,7 +12,8 @@ import pytest
 import yaml
 
 from bagua_jax.experiments import cli, config, load, tasks
-from bagua_jax.experiments._commands import list_flags, tune
+from bagua_jax.experiments._commands import tune
+from bagua_jax.experiments._commands.lifecycle import list_flags
 from bagua_jax.experiments.config import ConfigError, catalog, sweep
 
 pytestmark = pytest.mark.quick

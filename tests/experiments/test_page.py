@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from bagua_jax import experiments
-from bagua_jax.experiments._reports import page
+from bagua_jax.experiments._reports.html import page
 
 pytestmark = pytest.mark.quick
 

@@ -9,18 +9,13 @@ import pytest
 from matplotlib.figure import Figure
 from scipy import stats
 
-from bagua_jax.experiments._commands import base
-from bagua_jax.experiments._reports import (
-    aligned,
-    colors,
-    columns,
-    export,
-    figures,
-    ranking,
-    report,
-    seeds,
-)
-from bagua_jax.experiments._reports.standings import Standings
+from bagua_jax.experiments._commands.shared import base
+from bagua_jax.experiments._reports import report
+from bagua_jax.experiments._reports.drawing import aligned, colors, figures
+from bagua_jax.experiments._reports.results import ranking
+from bagua_jax.experiments._reports.results.standings import Standings
+from bagua_jax.experiments._reports.settings import seeds
+from bagua_jax.experiments._reports.tables import columns, export
 from bagua_jax.experiments.runs.finished import Finished
 
 pytestmark = pytest.mark.quick

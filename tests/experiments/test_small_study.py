@@ -9,20 +9,14 @@ import pytest
 
 from bagua_jax import experiments, theory
 from bagua_jax._internal import compiling
-from bagua_jax.experiments._reports import (
-    aligned,
-    costs,
-    curves,
-    drawn,
-    figures,
-    loss_figures,
-    page,
-    report,
-    seeds,
-    sweep,
-)
-from bagua_jax.experiments._reports.comparison import Result
-from bagua_jax.experiments._reports.layout import Layout
+from bagua_jax.experiments._reports import report, sweep
+from bagua_jax.experiments._reports.drawing import aligned, drawn, figures, loss_figures
+from bagua_jax.experiments._reports.drawing.layout import Layout
+from bagua_jax.experiments._reports.html import page
+from bagua_jax.experiments._reports.quality import curves
+from bagua_jax.experiments._reports.settings import seeds
+from bagua_jax.experiments._reports.settings.comparison import Result
+from bagua_jax.experiments._reports.time_and_bytes import costs
 from bagua_jax.experiments.config import _caches
 from bagua_jax.experiments.runs._files import integrity
 from bagua_jax.experiments.runs._training import evaluation

@@ -6,8 +6,8 @@ import math
 import numpy as np
 import pytest
 
-from bagua_jax.experiments._costs import search, tuning
-from bagua_jax.experiments._reports import traffic
+from bagua_jax.experiments._estimates import search, tuning
+from bagua_jax.experiments._reports.time_and_bytes import traffic
 from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, catalog
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._accounting import totals

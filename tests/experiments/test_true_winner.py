@@ -12,9 +12,11 @@ import pytest
 from matplotlib.figure import Figure
 
 from bagua_jax import experiments
-from bagua_jax.experiments._reports import costs, page, seeds
-from bagua_jax.experiments._reports.curves_from_files import read_curves
-from bagua_jax.experiments._reports.standings import Standings
+from bagua_jax.experiments._reports.html import page
+from bagua_jax.experiments._reports.other_logs.curves_from_files import read_curves
+from bagua_jax.experiments._reports.results.standings import Standings
+from bagua_jax.experiments._reports.settings import seeds
+from bagua_jax.experiments._reports.time_and_bytes import costs
 from bagua_jax.experiments.config import ConfigError
 from bagua_jax.experiments.config.networks import network_of
 from bagua_jax.experiments.runs._training import sameness

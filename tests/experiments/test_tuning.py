@@ -10,8 +10,8 @@ import pytest
 
 from bagua_jax import network
 from bagua_jax.experiments import config
-from bagua_jax.experiments._costs import search
-from bagua_jax.experiments._reports import clock
+from bagua_jax.experiments._estimates import search
+from bagua_jax.experiments._reports.time_and_bytes import clock
 from bagua_jax.experiments.config import catalog, sweep
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks import Task

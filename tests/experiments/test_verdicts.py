@@ -9,9 +9,12 @@ import pytest
 
 import bagua_jax
 from bagua_jax.experiments import load
-from bagua_jax.experiments._commands import base
-from bagua_jax.experiments._reports import aligned, direction, page, report, sweep
-from bagua_jax.experiments._reports.curves_from_files import read_curve
+from bagua_jax.experiments._commands.shared import base
+from bagua_jax.experiments._reports import report, sweep
+from bagua_jax.experiments._reports.drawing import aligned
+from bagua_jax.experiments._reports.html import page
+from bagua_jax.experiments._reports.other_logs.curves_from_files import read_curve
+from bagua_jax.experiments._reports.quality import direction
 from bagua_jax.experiments.runs.finished import Finished
 
 RATE = "optimizer.learning_rate"
@@ -39,7 +42,8 @@ def compare(lab, monkeypatch):
         monkeypatch.setattr(base, "read_runs", lambda _: runs)
         monkeypatch.setattr(aligned, "draw_panel", lambda x, *_: drawn.extend(x))
         monkeypatch.setattr(
-            "bagua_jax.experiments._reports.seeds.experiments_of", lambda _: "e"
+            "bagua_jax.experiments._reports.settings.seeds.experiments_of",
+            lambda _: "e",
         )
         flags += ("--panel", axis, "--table", str(table))
         status, out, err = lab.main("compare", str(lab.root), *flags)

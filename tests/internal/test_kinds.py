@@ -19,7 +19,8 @@ from bagua_jax._internal.jaxprs import forms, kinds, offsets, samples
 from bagua_jax.algorithms import local_sgd
 from bagua_jax.theory._proofs import program
 from bagua_jax.training._exchange import interpreter, linearity, sums, weights
-from bagua_jax.training._local import marks, shard_rows, uses
+from bagua_jax.training._local.analysis import marks, uses
+from bagua_jax.training._local.checks import shard_rows
 from bagua_jax.training._per_worker import mistakes
 
 CLASSIFIED = set().union(*(x for x in vars(kinds).values() if type(x) is frozenset))

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bagua_jax.experiments._commands import base
+from bagua_jax.experiments._commands.shared import base
 from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.runs._files.folders import require_writable
 from bagua_jax.experiments.runs._processes import supervise
@@ -51,7 +51,7 @@ def main(command: CalibrateCommand) -> int:
     nodes = _join_and_count_nodes(command)
 
     from bagua_jax import Workers, network, processes
-    from bagua_jax.experiments._costs import calibrated
+    from bagua_jax.experiments._estimates import calibrated
     from bagua_jax.experiments.runs._processes.machine import processor
     from bagua_jax.network import measuring
 

@@ -5,19 +5,19 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bagua_jax.experiments._commands import base
-from bagua_jax.experiments._commands.compare_flags import CompareCommand
+from bagua_jax.experiments._commands.comparisons.compare_flags import CompareCommand
+from bagua_jax.experiments._commands.shared import base
 from bagua_jax.experiments.config.messages import ConfigError
 
 if TYPE_CHECKING:
-    from bagua_jax.experiments._commands.comparing import Comparison
+    from bagua_jax.experiments._commands.comparisons.comparing import Comparison
     from bagua_jax.experiments.runs.finished import Finished
 
 
 def main(command: CompareCommand) -> int:
     """Read the runs, and compare them."""
-    from bagua_jax.experiments._commands import config_runs
-    from bagua_jax.experiments._reports import earlier
+    from bagua_jax.experiments._commands.comparisons import config_runs
+    from bagua_jax.experiments._reports.results import earlier
 
     if not command.runs:
         raise ConfigError(
@@ -37,12 +37,12 @@ def execute(
 
     The figure goes into the folder, unless the command names its file.
     """
-    from bagua_jax.experiments._commands import (
+    from bagua_jax.experiments._commands.comparisons import (
         compare_axes,
         compare_question,
         comparing,
     )
-    from bagua_jax.experiments._reports import selection
+    from bagua_jax.experiments._reports.settings import selection
 
     copies = [(x, run) for run in found for x in _on_networks(run, command._networks)]
     origins = {id(copy.settings): id(run) for copy, run in copies}

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 
 from bagua_jax._internal.system import windows
-from bagua_jax.experiments._commands import base
-from bagua_jax.experiments._commands.terminal import interruptible
+from bagua_jax.experiments._commands.shared import base
+from bagua_jax.experiments._commands.shared.terminal import interruptible
 from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import tyro
 
 from bagua_jax._internal.system import durable
-from bagua_jax.experiments._commands import base
+from bagua_jax.experiments._commands.shared import base
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._files.folders import SUMMARY, holding
 

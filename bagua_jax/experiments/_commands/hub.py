@@ -8,7 +8,7 @@ from typing import Annotated
 
 import tyro
 
-from bagua_jax.experiments._commands import base
+from bagua_jax.experiments._commands.shared import base
 from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
 

@@ -17,9 +17,10 @@ from bagua_jax._internal.system import accelerators, stopping, windows
 from bagua_jax._internal.system.children import free_addresses
 from bagua_jax.elastic import _copy_files, _hosts
 from bagua_jax.elastic._membership import GIVE_UP_AFTER, Limits, Membership
-from bagua_jax.experiments._commands import base, run
+from bagua_jax.experiments._commands import run
 from bagua_jax.experiments._commands.calibrate import CalibrateCommand
-from bagua_jax.experiments._commands.terminal import interruptible
+from bagua_jax.experiments._commands.shared import base
+from bagua_jax.experiments._commands.shared.terminal import interruptible
 from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.config._participation import require_everyone
 from bagua_jax.experiments.config.messages import ConfigError, RunError

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import tyro
 
-from bagua_jax.experiments._commands import base
+from bagua_jax.experiments._commands.shared import base
 
 _HINT = "`bagua-jax list SECTION` shows one section; `list NAME` explains one row."
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import tyro
 
 from bagua_jax._internal.system import extras
-from bagua_jax.experiments._commands import base
+from bagua_jax.experiments._commands.shared import base
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from bagua_jax.experiments._commands import base
+from bagua_jax.experiments._commands.shared import base
 from bagua_jax.experiments.config import (
     ConfigError,
     _flags,
@@ -60,8 +60,8 @@ def main(command: PlanCommand) -> int:
     os.environ.setdefault("JAX_PLATFORMS", "cpu")  # do not look for devices
 
     from bagua_jax import planning
-    from bagua_jax.experiments._costs import plan
-    from bagua_jax.experiments._costs.lowering import Place
+    from bagua_jax.experiments._estimates import plan
+    from bagua_jax.experiments._estimates.lowering import Place
 
     config = command.experiment
     try:

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import tyro
 
-from bagua_jax.experiments._commands import base
+from bagua_jax.experiments._commands.shared import base
 
 
 @dataclass(frozen=True)
@@ -38,8 +38,9 @@ class ReportCommand:
 
 def main(command: ReportCommand) -> int:
     """Read the runs, and write the page."""
-    from bagua_jax.experiments._commands import config_runs
-    from bagua_jax.experiments._reports import earlier, page
+    from bagua_jax.experiments._commands.comparisons import config_runs
+    from bagua_jax.experiments._reports.html import page
+    from bagua_jax.experiments._reports.results import earlier
     from bagua_jax.experiments.config.messages import RunError
 
     if not command.runs:

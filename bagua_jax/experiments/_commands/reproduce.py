@@ -6,7 +6,7 @@ from typing import Literal
 
 import tyro
 
-from bagua_jax.experiments._commands import base
+from bagua_jax.experiments._commands.shared import base
 from bagua_jax.experiments.config.messages import ConfigError
 
 

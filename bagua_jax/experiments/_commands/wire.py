@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bagua_jax.experiments._commands import base
+from bagua_jax.experiments._commands.shared import base
 from bagua_jax.experiments.config import _flags, require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._files.folders import write_json
 
 if TYPE_CHECKING:
-    from bagua_jax.experiments._costs.lowering import Place
+    from bagua_jax.experiments._estimates.lowering import Place
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ def main(command: WireCommand) -> int:
 
     import jax
 
-    from bagua_jax.experiments._costs import wire
+    from bagua_jax.experiments._estimates import wire
 
     place = _compile_target(command)
     on = f"{place.cluster}" if place.cluster else "host devices"
@@ -121,7 +121,7 @@ def _compile_target(command: WireCommand) -> "Place":
     import numpy as np
 
     from bagua_jax import planning
-    from bagua_jax.experiments._costs.lowering import Place
+    from bagua_jax.experiments._estimates.lowering import Place
 
     if command.target != "cpu":
         try:

@@ -9,37 +9,39 @@ from rich.console import Console
 from rich.text import Text
 
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments._reports import clock as clocks
-from bagua_jax.experiments._reports import (
-    colors,
-    columns,
-    drawn,
-    fairness,
-    origins,
-    page,
-    percent,
-    result_tables,
-    rounds,
-    simulated,
-    traffic,
-)
-from bagua_jax.experiments._reports.clock import Clock
-from bagua_jax.experiments._reports.comparison import Comparison, LeftOut, Result
-from bagua_jax.experiments._reports.curves import (
+from bagua_jax.experiments._reports.drawing import colors, drawn
+from bagua_jax.experiments._reports.drawing.loss_figures import Curve, Figure, draw_all
+from bagua_jax.experiments._reports.html import page
+from bagua_jax.experiments._reports.quality import percent
+from bagua_jax.experiments._reports.quality.curves import (
     ended_above,
     trailing_median,
     visible,
     words,
 )
-from bagua_jax.experiments._reports.loss_figures import Curve, Figure, draw_all
-from bagua_jax.experiments._reports.seeds import (
+from bagua_jax.experiments._reports.results import fairness
+from bagua_jax.experiments._reports.results.standings import Standings
+from bagua_jax.experiments._reports.settings.comparison import (
+    Comparison,
+    LeftOut,
+    Result,
+)
+from bagua_jax.experiments._reports.settings.seeds import (
     differences,
     said,
     used_settings,
 )
-from bagua_jax.experiments._reports.standings import Standings
+from bagua_jax.experiments._reports.tables import columns, result_tables
 from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments._reports.terminal import human_bytes as human_bytes
+from bagua_jax.experiments._reports.time_and_bytes import clock as clocks
+from bagua_jax.experiments._reports.time_and_bytes import (
+    origins,
+    rounds,
+    simulated,
+    traffic,
+)
+from bagua_jax.experiments._reports.time_and_bytes.clock import Clock
 from bagua_jax.experiments.config import (
     ExperimentConfig,
     _own_fields,

@@ -1,2 +1,2 @@
 # An old path, for editors. Generated; do not edit.
-from bagua_jax.experiments._commands.terminal import *
+from bagua_jax.experiments._commands.shared.terminal import *

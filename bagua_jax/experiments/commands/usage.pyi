@@ -1,2 +1,2 @@
 # An old path, for editors. Generated; do not edit.
-from bagua_jax.experiments._commands.usage import *
+from bagua_jax.experiments._commands.lifecycle.usage import *

@@ -1,2 +1,2 @@
 # An old path, for editors. Generated; do not edit.
-from bagua_jax.experiments._reports.comparison import *
+from bagua_jax.experiments._reports.settings.comparison import *

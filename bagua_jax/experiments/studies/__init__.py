@@ -27,7 +27,7 @@ from unittest import mock
 
 import numpy as np
 
-from bagua_jax.experiments._reports.figures import STYLE as STYLE
+from bagua_jax.experiments._reports.drawing.figures import STYLE as STYLE
 from bagua_jax.experiments.runs._processes.machine import processor
 from bagua_jax.experiments.studies import _ipynb
 

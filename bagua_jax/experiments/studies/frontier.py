@@ -17,7 +17,7 @@ import numpy as np
 
 from bagua_jax import network, wire
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments._reports.curves import cumulative
+from bagua_jax.experiments._reports.quality.curves import cumulative
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments.config import catalog, sweep
 from bagua_jax.experiments.config.messages import ConfigError, RunError

@@ -1,2 +1,2 @@
 # An old path, for editors. Generated; do not edit.
-from bagua_jax.experiments._reports.loss_figures import *
+from bagua_jax.experiments._reports.drawing.loss_figures import *

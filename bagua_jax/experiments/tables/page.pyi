@@ -1,2 +1,2 @@
 # An old path, for editors. Generated; do not edit.
-from bagua_jax.experiments._reports.page import *
+from bagua_jax.experiments._reports.html.page import *

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 
-from bagua_jax.training._local import objects
+from bagua_jax.training._local.arrays import objects
 
 Path = tuple[Any, ...]
 Floats = dict[Path, np.ndarray]

@@ -20,7 +20,7 @@ from bagua_jax.training._checking import (
 from bagua_jax.training._checking.comparison import Comparison, Rules
 from bagua_jax.training._checking.rows import Rows
 from bagua_jax.training._checking.steps import Results, Step
-from bagua_jax.training._local.layout import is_local_state
+from bagua_jax.training._local.state.layout import is_local_state
 from bagua_jax.wire._audit import compare_bytes
 from bagua_jax.wire.stablehlo import coarsest_rounding
 

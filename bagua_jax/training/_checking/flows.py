@@ -15,7 +15,8 @@ from bagua_jax._internal.jaxprs import collectives, forms, kinds
 from bagua_jax.training._checking.facts import Program
 from bagua_jax.training._checking.rows import Cut
 from bagua_jax.training._exchange.sums import is_inexact
-from bagua_jax.training._local import marks, placing
+from bagua_jax.training._local.analysis import marks
+from bagua_jax.training._local.arrays import placing
 
 _LARGE = 0.1  # smallest share of the algorithm's elements that counts as sent twice
 # Every norm, limit or check of a gradient has one of these, and no sum or scaling.

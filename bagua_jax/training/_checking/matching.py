@@ -14,8 +14,8 @@ from bagua_jax.training._checking import arrays
 from bagua_jax.training._checking.arrays import Floats, Mean, Path
 from bagua_jax.training._checking.rows import Rows
 from bagua_jax.training._checking.steps import IN_PLACE, Results
-from bagua_jax.training._local import calling
-from bagua_jax.training._local.layout import is_local_state
+from bagua_jax.training._local.analysis import calling
+from bagua_jax.training._local.state.layout import is_local_state
 
 Shapes = Mapping[Path, tuple[int, ...]]
 

@@ -16,7 +16,7 @@ from bagua_jax._internal import jaxprs
 from bagua_jax.training._checking import steps
 from bagua_jax.training._checking.rehearsal import Rehearsal
 from bagua_jax.training._checking.steps import Flat, Step
-from bagua_jax.training._local import trees
+from bagua_jax.training._local.arrays import trees
 
 
 def without(step: Step, draws: Collection[Any]) -> Step:

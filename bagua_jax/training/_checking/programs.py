@@ -9,7 +9,8 @@ from bagua_jax.training._checking import arrays, flows, steps
 from bagua_jax.training._checking.facts import Program
 from bagua_jax.training._checking.rehearsal import Call
 from bagua_jax.training._checking.rows import Cut
-from bagua_jax.training._local import trees, uses
+from bagua_jax.training._local.analysis import uses
+from bagua_jax.training._local.arrays import trees
 
 
 def read(step: steps.Step) -> Program:

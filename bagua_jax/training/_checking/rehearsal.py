@@ -9,8 +9,9 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from bagua_jax.training._local import batches, step
-from bagua_jax.training._local.layout import is_local_state
+from bagua_jax.training._local import step
+from bagua_jax.training._local.analysis import batches
+from bagua_jax.training._local.state.layout import is_local_state
 from bagua_jax.training._local.step import LocalStep
 from bagua_jax.training._local.variant import split_inputs
 

@@ -12,8 +12,9 @@ import numpy as np
 from bagua_jax.training._checking import arrays
 from bagua_jax.training._checking.arrays import Mean, Path
 from bagua_jax.training._checking.rehearsal import Rehearsal
-from bagua_jax.training._local import calling, objects, trees
-from bagua_jax.training._local.layout import is_local_state
+from bagua_jax.training._local.analysis import calling
+from bagua_jax.training._local.arrays import objects, trees
+from bagua_jax.training._local.state.layout import is_local_state
 
 IN_PLACE = jax.tree_util.GetAttrKey("state")  # starts the paths of in-place results
 

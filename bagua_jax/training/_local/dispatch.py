@@ -9,9 +9,9 @@ import jax
 import numpy as np
 
 from bagua_jax._internal import warning
-from bagua_jax.training._local import by_name, trees
-from bagua_jax.training._local.layout import Layout, LocalState, check_placement
-from bagua_jax.training._local.tracing import Ordinary
+from bagua_jax.training._local.analysis.tracing import Ordinary
+from bagua_jax.training._local.arrays import by_name, trees
+from bagua_jax.training._local.state.layout import Layout, LocalState, check_placement
 from bagua_jax.training._local.variant import Settings, Signature, Variant
 
 _KEPT = 8  # variants; each holds compiled programs

@@ -16,7 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.primitives import collectives
-from bagua_jax.training._local import placing
+from bagua_jax.training._local.arrays import placing
 
 _GATHERS = ("all_gather", "all_gather_invariant")
 _Cut = tuple[int, int] | None  # the dimension and the blocks for `placing.split`

@@ -12,8 +12,8 @@ import numpy as np
 from bagua_jax._internal import warning
 from bagua_jax.primitives._agreement import checksum
 from bagua_jax.training import _keras_files
-from bagua_jax.training._local import placing
-from bagua_jax.training._local.layout import LocalState
+from bagua_jax.training._local.arrays import placing
+from bagua_jax.training._local.state.layout import LocalState
 from bagua_jax.training._local.step import LocalStep
 from bagua_jax.training._local.variant import warn_that_calls_count
 

@@ -14,8 +14,8 @@ from bagua_jax._internal import warning
 from bagua_jax._internal.workarounds import fusion
 from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors import numerics
-from bagua_jax.training._local import trees
-from bagua_jax.training._local.ties import Ties
+from bagua_jax.training._local.analysis.ties import Ties
+from bagua_jax.training._local.arrays import trees
 
 _UNDONE = (
     "It keeps their old values, so the other workers are not affected. If this "

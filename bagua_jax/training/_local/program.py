@@ -9,10 +9,12 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import debugging, precision, warning
 from bagua_jax._internal.workarounds import fusion
-from bagua_jax.training._local import marks, not_finite, placing, trees
-from bagua_jax.training._local.batches import Input
-from bagua_jax.training._local.layout import Arrays, Layout
-from bagua_jax.training._local.tracing import Traced
+from bagua_jax.training._local import not_finite
+from bagua_jax.training._local.analysis import marks
+from bagua_jax.training._local.analysis.batches import Input
+from bagua_jax.training._local.analysis.tracing import Traced
+from bagua_jax.training._local.arrays import placing, trees
+from bagua_jax.training._local.state.layout import Arrays, Layout
 from bagua_jax.training._local.worker import Worker
 from bagua_jax.training._per_worker import convolutions, home_mesh
 

@@ -3,8 +3,8 @@
 import itertools
 import operator
 
-from bagua_jax.training._local import trees
-from bagua_jax.training._local.layout import Arrays, Layout, LocalState
+from bagua_jax.training._local.arrays import trees
+from bagua_jax.training._local.state.layout import Arrays, Layout, LocalState
 from bagua_jax.training._local.variant import Variant
 from bagua_jax.training._per_worker import donation
 

@@ -11,33 +11,24 @@ import jax
 import optax
 
 from bagua_jax._internal import checks, debugging, warning
-from bagua_jax.training._local import (
-    batches,
-    changing,
-    editing,
-    equal_arrays,
-    forks,
-    interrupts,
-    not_finite,
-    objects,
-    placing,
-    selection,
-    tracing,
-    trees,
-)
+from bagua_jax.training._local import not_finite
+from bagua_jax.training._local.analysis import batches, tracing
+from bagua_jax.training._local.arrays import objects, placing, trees
 from bagua_jax.training._local.background import host
 from bagua_jax.training._local.background.runner import Runner
 from bagua_jax.training._local.background.waiting import Exchanges
+from bagua_jax.training._local.checks import equal_arrays, forks
 from bagua_jax.training._local.dispatch import Found, Variants
-from bagua_jax.training._local.layout import (
+from bagua_jax.training._local.not_finite import Watch
+from bagua_jax.training._local.program import Program
+from bagua_jax.training._local.repeating import FlatState, LastCall
+from bagua_jax.training._local.state import changing, editing, interrupts, selection
+from bagua_jax.training._local.state.layout import (
     Arrays,
     Layout,
     LocalState,
     is_local_state,
 )
-from bagua_jax.training._local.not_finite import Watch
-from bagua_jax.training._local.program import Program
-from bagua_jax.training._local.repeating import FlatState, LastCall
 from bagua_jax.training._local.variant import Settings, Signature, split_inputs
 from bagua_jax.training._per_worker import meshes
 from bagua_jax.training._per_worker.donation import require_unused

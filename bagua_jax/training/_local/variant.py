@@ -12,21 +12,14 @@ import optax
 from bagua_jax._internal import warning
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._storage import accepting_zeros
-from bagua_jax.training._local import (
-    batch_size,
-    batches,
-    marks,
-    selection,
-    shard_rows,
-    ties,
-    tracing,
-    trees,
-    uses,
-)
+from bagua_jax.training._local.analysis import batches, marks, ties, tracing, uses
+from bagua_jax.training._local.arrays import trees
 from bagua_jax.training._local.background.runner import Runner
 from bagua_jax.training._local.background.waiting import Exchanges
-from bagua_jax.training._local.layout import Layout, LocalState
+from bagua_jax.training._local.checks import batch_size, shard_rows
 from bagua_jax.training._local.program import Program
+from bagua_jax.training._local.state import selection
+from bagua_jax.training._local.state.layout import Layout, LocalState
 from bagua_jax.training.workers import Workers
 
 _MANY_PROGRAMS = 8  # for the same arrays; a few flags explain fewer

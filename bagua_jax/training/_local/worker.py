@@ -18,8 +18,10 @@ from jax.sharding import NamedSharding
 
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms, kinds
-from bagua_jax.training._local import forks, inner_maps, placing, trees
-from bagua_jax.training._local.marks import Flow
+from bagua_jax.training._local import inner_maps
+from bagua_jax.training._local.analysis.marks import Flow
+from bagua_jax.training._local.arrays import placing, trees
+from bagua_jax.training._local.checks import forks
 from bagua_jax.training._per_worker import meshes
 
 _WITHOUT_VMAP_RULE = ("ragged_dot_general", "custom_partitioning")

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from bagua_jax.experiments._reports.figures import drawing
+from bagua_jax.experiments._reports.drawing.figures import drawing
 from benchmarks.network import lab, machine
 from benchmarks.network.gpt2 import __main__ as pairs
 from benchmarks.network.gpt2 import problem, report

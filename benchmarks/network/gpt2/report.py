@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from bagua_jax.experiments._reports.figures import drawing
+from bagua_jax.experiments._reports.drawing.figures import drawing
 from benchmarks.network.gpt2 import ours, problem
 
 RATES = {"1gbit": "1 Gbit/s", "100mbit": "100 Mbit/s"}

@@ -19,7 +19,7 @@ from two_processes import run_two
 
 from bagua_jax import Workers, algorithms, compressors, saving
 from bagua_jax.processes import _own_devices
-from bagua_jax.training._local import arrivals, placing, transfers
+from bagua_jax.training._local.arrays import arrivals, placing, transfers
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*the steps have waited")
 

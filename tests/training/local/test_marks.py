@@ -11,7 +11,7 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 from local_steps import diloco, make_mesh, wrap
 
-from bagua_jax.training._local import marks
+from bagua_jax.training._local.analysis import marks
 
 ONE = np.float32(1)
 

@@ -8,7 +8,7 @@ import jax
 jax.distributed.initialize(sys.argv[1], 2, int(sys.argv[2]))
 from local_steps import *
 from bagua_jax import processes
-from bagua_jax.training._local import equal_arrays
+from bagua_jax.training._local.checks import equal_arrays
 
 me, signal = jax.process_index(), pathlib.Path(sys.argv[3])
 mesh = make_mesh()

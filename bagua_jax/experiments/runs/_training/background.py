@@ -11,11 +11,12 @@ from bagua_jax._internal import selecting
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._training import recovery
-from bagua_jax.training._local import exchange, ties, tracing
+from bagua_jax.training._local.analysis import ties, tracing
 from bagua_jax.training._local.background import host
 from bagua_jax.training._local.background.runner import Runner
 from bagua_jax.training._local.background.waiting import Exchanges
-from bagua_jax.training._local.layout import Arrays, Layout
+from bagua_jax.training._local.state import exchange
+from bagua_jax.training._local.state.layout import Arrays, Layout
 
 
 def applies_to(run: Run) -> bool:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from bagua_jax.experiments._reports.figures import drawing
+from bagua_jax.experiments._reports.drawing.figures import drawing
 from bagua_jax.experiments._reports.terminal import Table as Grid
 from bagua_jax.experiments.studies.reproduce import counts, tables
 from bagua_jax.experiments.studies.reproduce.cells import Table

@@ -18,10 +18,10 @@ import numpy as np
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.entries import Family, Late
-from bagua_jax.experiments._costs import baseline
-from bagua_jax.experiments._reports import hosts
-from bagua_jax.experiments._reports.clock import delay, overlapped
-from bagua_jax.experiments._reports.figures import drawing
+from bagua_jax.experiments._estimates import baseline
+from bagua_jax.experiments._reports.drawing.figures import drawing
+from bagua_jax.experiments._reports.time_and_bytes import hosts
+from bagua_jax.experiments._reports.time_and_bytes.clock import delay, overlapped
 from bagua_jax.experiments.studies.reproduce import counts
 from bagua_jax.network import GBIT, NVLINKS, Cost, Link, step_time
 
@@ -450,7 +450,7 @@ def _advised() -> tuple[list[float], dict[str, list[float]]]:
 
     They are the plain step divided by its compute, and the gains of ``_ADVISED``.
     """
-    from bagua_jax.experiments._costs import advice
+    from bagua_jax.experiments._estimates import advice
     from bagua_jax.experiments.config.networks import network_of
 
     model, work = advice.stand_in(_parameters()), round(compute(MACHINES["H100"]), 3)

@@ -11,7 +11,7 @@ from typing import Any
 
 import jax
 
-from bagua_jax.training._local import placing
+from bagua_jax.training._local.arrays import placing
 from bagua_jax.training._local.background.graph import Value
 
 

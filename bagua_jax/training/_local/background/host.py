@@ -14,7 +14,7 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax._internal import warning
 from bagua_jax.primitives import collectives
 from bagua_jax.processes import _leaving, _own_devices, joining
-from bagua_jax.training._local import placing, transfers
+from bagua_jax.training._local.arrays import placing, transfers
 from bagua_jax.training.workers import Workers
 
 ZERO = np.float32(0)

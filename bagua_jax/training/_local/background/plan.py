@@ -24,12 +24,13 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax._internal import replication
 from bagua_jax._internal.jaxprs import kinds
 from bagua_jax._internal.workarounds import fusion
-from bagua_jax.training._local import by_node, placing, transfers
+from bagua_jax.training._local.arrays import placing, transfers
 from bagua_jax.training._local.background import graph
 from bagua_jax.training._local.background.counting import Counters, is_countable
 from bagua_jax.training._local.background.graph import DEVICE, HOST, MESSAGE, Value
-from bagua_jax.training._local.exchange import Slot
-from bagua_jax.training._local.layout import Arrays, Layout
+from bagua_jax.training._local.state import by_node
+from bagua_jax.training._local.state.exchange import Slot
+from bagua_jax.training._local.state.layout import Arrays, Layout
 
 _OTHER = {DEVICE: HOST, HOST: DEVICE}
 _SPARE_BYTES = 2**10  # for scalars of the state that a merge reads

@@ -7,14 +7,15 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
-from bagua_jax.training._local import by_node, placing
+from bagua_jax.training._local.arrays import placing
 from bagua_jax.training._local.background import host
 from bagua_jax.training._local.background.counting import Counters
 from bagua_jax.training._local.background.gate import Gate
 from bagua_jax.training._local.background.graph import DEVICE, HOST, Value
 from bagua_jax.training._local.background.plan import Plan, Program, Step
 from bagua_jax.training._local.background.waiting import Exchanges
-from bagua_jax.training._local.layout import Arrays, Layout
+from bagua_jax.training._local.state import by_node
+from bagua_jax.training._local.state.layout import Arrays, Layout
 from bagua_jax.training._per_worker import meshes
 
 

@@ -1,0 +1,1 @@
+"""``experiments.run`` and ``experiments.compare``."""

@@ -1,0 +1,127 @@
+"""What it means to set fields of a config, by flags or by keywords."""
+
+import dataclasses
+import operator
+from collections.abc import Mapping, Set
+
+from tyro.conf import Suppress
+
+from bagua_jax._internal.system import local_folders
+from bagua_jax.experiments import config as configs
+from bagua_jax.experiments._commands.shared import task_flags
+from bagua_jax.experiments._commands.shared.base import OnConfig, complain
+from bagua_jax.experiments.config import (
+    ExperimentConfig,
+    _entry_optimizers,
+    _paths,
+    claims,
+)
+from bagua_jax.experiments.config._experiment import LENGTHS, lengths
+from bagua_jax.experiments.config._overrides import is_schedule
+from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.config.sweep import grid_of
+
+_WITH_GRIDS = "sweep", "tune"
+
+
+@dataclasses.dataclass(frozen=True)
+class _InRealTime(ExperimentConfig):
+    """An experiment: a task, its workers, and the algorithms to compare."""
+
+    seconds: Suppress[float | None] = dataclasses.field(default=None, kw_only=True)
+
+
+def as_flags(command: str, config: ExperimentConfig) -> ExperimentConfig:
+    """Hide the field ``seconds`` from `async`, which has a flag of that name."""
+    return _InRealTime(**vars(config)) if command == "async" else config
+
+
+def defaults(
+    command: str, config: ExperimentConfig, paths: Set[str]
+) -> ExperimentConfig:
+    """Return the config in which a command replaces the fields at ``paths``."""
+    claims.check(map(claims.parse, config.claims), config)
+    config = _in_unit_of(paths - {"seconds"} if command == "async" else paths, config)
+    if command in _WITH_GRIDS:
+        config = dataclasses.replace(config, sweep=grid_of(config))
+    # Keep the runs of a sweep separate from those of `bagua-jax run`.
+    if command == "sweep" and not config.sweep:
+        config = dataclasses.replace(config, experiment=f"{config.experiment}-sweep")
+    return config
+
+
+def completed(
+    command: str,
+    before: ExperimentConfig,
+    config: ExperimentConfig,
+    paths: Set[str],
+    task_arguments: Mapping[str, str],
+) -> ExperimentConfig:
+    """Change what depends on the fields that were set.
+
+    Args:
+        command: name of the command.
+        before: the result of :func:`defaults`.
+        config: the same, with the new values.
+        paths: the fields that were set, such as ``optimizer.learning_rate``.
+        task_arguments: new arguments of the task, as text.
+    """
+    if isinstance(config, _InRealTime):
+        config = ExperimentConfig(**vars(config))
+    algorithms = config.algorithms
+    if algorithms != before.algorithms:
+        algorithms = configs.select(before, algorithms)
+    kept = [path.removeprefix("optimizer.") for path in paths]
+    optimizer = configs.without_former(config.optimizer, before.optimizer, kept)
+    schedule = before.optimizer.learning_rate
+    if is_schedule(schedule) and not is_schedule(optimizer.learning_rate):
+        complain(
+            "warning: --optimizer.learning-rate: a constant rate replaces the schedule "
+            f"{schedule}. To keep a schedule, write it in the flag.",
+            0,
+        )
+    task = task_flags.applied(config.task, task_arguments)
+    config = dataclasses.replace(
+        config, task=task, algorithms=algorithms, optimizer=optimizer
+    )
+    _paths.require_set(config.output)
+    if command != "wire":  # which opens no folder
+        for name in "output", "resume_from", "start_from":
+            path = _paths.expand(getattr(config, name) or "")
+            local_folders.require_local(path, name, ConfigError)
+    return _fixed_in_sweep(paths, config) if command in _WITH_GRIDS else config
+
+
+def warn_of_entry_optimizers(command: OnConfig) -> None:
+    """Warn of entries whose optimizer has lost the experiment's rate or settings."""
+    config = command.experiment
+    flags = getattr(command, "grid", None)
+    grid = {} if flags is None else grid_of(config, flags)
+    for algorithm in config.algorithms:
+        rate = "optimizer.learning_rate"
+        paths = {path.removeprefix(f"algorithms.{algorithm.label}.") for path in grid}
+        is_swept = any(f"{path}.".startswith(f"{rate}.") for path in paths)
+        _entry_optimizers.warn_of(algorithm, config.optimizer, minds_rate=not is_swept)
+
+
+def _in_unit_of(paths: Set[str], config: ExperimentConfig) -> ExperimentConfig:
+    """Let steps, epochs, rounds or seconds replace a length in another unit."""
+    units = [name for name in LENGTHS if name in paths]
+    if not units or (lengths(config) or ["steps"]) == units:
+        return config
+    unset = {name: getattr(ExperimentConfig, name) for name in LENGTHS}
+    if config.eval_every % 1:  # only seconds have fractions
+        unset["eval_every"] = ExperimentConfig.eval_every
+    return dataclasses.replace(config, **unset | {units[0]: 1})  # the value follows
+
+
+def _fixed_in_sweep(paths: Set[str], config: ExperimentConfig) -> ExperimentConfig:
+    """Let the new value of a field replace its values in the config's sweep."""
+    grid = dict(config.sweep)
+    if paths & {*LENGTHS}:  # a length in any unit replaces the others
+        grid = {k: v for k, v in grid.items() if k in paths or k not in LENGTHS}
+    for path in sorted(x for x in paths if grid.keys() & {x, x.partition(".")[0]}):
+        grid[path] = [operator.attrgetter(path)(config)]
+        if path == "algorithms":
+            del grid[path]
+    return dataclasses.replace(config, sweep=grid)

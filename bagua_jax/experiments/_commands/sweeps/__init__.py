@@ -1,0 +1,1 @@
+"""The parts of ``sweep``: training, other processes and SLURM."""

@@ -1,1 +1,0 @@
-"""What a step costs: bytes and predicted time."""

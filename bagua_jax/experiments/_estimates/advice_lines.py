@@ -1,0 +1,138 @@
+"""Write the lines that put an advised option into a training program."""
+
+from typing import Any
+
+from bagua_jax import compressors
+from bagua_jax.experiments._estimates.advice import Option, Question
+from bagua_jax.experiments.config import catalog, strict_yaml
+
+_OBJECTS = ("aggregator", "compressor", "matrices")  # configs have their names
+
+_SHARDINGS = """
+def sharding_of(x):  # FSDP along the last dimension that {shards} divides
+    if isinstance(x, jax.Array) and not x.is_fully_replicated:
+        return x.sharding  # your own
+    even = [d for d, size in enumerate(jax.numpy.shape(x)) if size % {shards} == 0]
+    spec = [None] * even[-1] + [{axis}] if even else []
+    return jax.NamedSharding(workers.mesh, jax.P(*spec))
+
+def shard(tree):
+    return jax.device_put(tree, jax.tree.map(sharding_of, tree))
+
+# If no GPU holds the first state, make it under jax.jit with these out_shardings.
+"""
+
+
+def lines(option: Option, question: Question) -> str:
+    """Return Python code; its last line goes into the loop, or into the step."""
+    axes = '("node", "local")' if question.has_levels else '"data"'
+    module, _, name = option.algorithm.rpartition(":")
+    if option.bits:
+        module, name = "bagua_jax.compressors", "blockwise"
+        arguments = [f"{option.bits}, 128, keep_zero=True"]
+    else:
+        known = catalog.parameters(option.algorithm)
+        axis = '"node"' if option.in_nodes else axes
+        arguments = [f"axis_name={axis}"] + [
+            f"{key}={_source(key, value)}"
+            for key, value in option.arguments.items()
+            if key not in known or value != known[key].default
+        ]
+    shards = question.shards(option)
+    text = "import jax\n" * (shards > 1) + "import bagua_jax\n"
+    text += f"from {module or 'bagua_jax.algorithms'} import {name}\n"
+    if option.arguments.get("memory"):
+        text += "from bagua_jax.error_feedback import Memory\n"
+    devices = f"bagua_jax.Workers.devices({question.shape}, {axes})"
+    if option.in_nodes and option.is_local:
+        text += f"\nmesh = {devices}.mesh  # or your own\n"
+        text += 'workers = bagua_jax.Workers.on(mesh, "node")\n'
+    else:
+        text += "\n# With a mesh of your own, use Workers.on(mesh, axes).\n"
+        text += f"workers = {devices}\n"
+    if shards > 1:
+        axis = '"local"' if option.in_nodes else axes
+        text += _SHARDINGS.format(shards=shards, axis=axis)
+    if "fragments" in option.arguments:
+        text += (
+            '# If layers are stacked under a key, as for a scan, add layers="KEY".\n'
+        )
+    text += f"exchange = {_call(name, arguments)}\n"
+    if option.is_local:
+        return text + _around_the_step(option, question.first_share(option))
+    return text + _in_the_step(option)
+
+
+def _around_the_step(option: Option, first_share: float) -> str:
+    arguments = ["train_step, exchange, workers, params=lambda state: state.params"]
+    if option.background:
+        arguments.append("background=True")
+    text = f"step = {_call('bagua_jax.local_training', arguments)}\n"
+    if first_share:
+        text += (
+            f"# Take the first {first_share:.0%} of the steps with train_step itself.\n"
+        )
+    first = "shard(state)" if option.in_nodes else "state"
+    spec = 'jax.P(("node", "local"))' if option.in_nodes else "workers.spec"
+    text += (
+        "# The first step also holds your own state, unless you replace that before:\n"
+        f"# state = step.init({first}, batch)\n"
+        "# Instead of train_step, with results in its order, and with the batch\n"
+        f"# sharded by {spec}:\n"
+    )
+    if option.in_nodes:
+        text += f"state, metrics = step({first}, batch)  # once, without step.init\n"
+    return text + "state, metrics = step(state, batch)"
+
+
+def _in_the_step(option: Option) -> str:
+    text = ""
+    arguments = ["loss_fn, workers, exchange=exchange"]
+    results = "loss, grads"
+    if option.sharded or option.in_nodes:
+        text += "params = shard(params)  # and so the optimizer's state\n"
+        text += "shardings = jax.tree.map(sharding_of, params)\n"
+        arguments.append("shardings=shardings")
+    if option.sharded:
+        codec = "exchange" if option.bits == 8 else "blockwise(8, 128, keep_zero=True)"
+        arguments.append(f"gather_weights={codec}")
+    elif not option.bits:
+        text += "kept = bagua_jax.exchange_state(exchange, workers, params)\n"
+        arguments.append("state=kept")
+        results += ", kept"
+    return text + (
+        "# In the step, with the batch sharded by workers.spec:\n"
+        f"grad_fn = {_call('bagua_jax.value_and_grad', arguments)}\n"
+        f"{results} = grad_fn(params, batch)"
+    )
+
+
+def _call(function: str, arguments: list[str]) -> str:
+    if len(function) + len(line := ", ".join(arguments)) < 72:
+        return f"{function}({line})"
+    return f"{function}(\n" + "".join(f"    {x},\n" for x in arguments) + ")"
+
+
+def _source(key: str, value: Any) -> str:
+    """Write an argument of a config in Python, or leave a gap for an object."""
+    if key == "memory" and isinstance(value, dict):
+        fields = {k: tuple(x) if isinstance(x, list) else x for k, x in value.items()}
+        return _call("Memory", [f"{k}={_source(k, x)}" for k, x in fields.items()])
+    if value is None or not (key in _OBJECTS or key.endswith("optimizer")):
+        return repr(value).replace("'", '"')
+    call = strict_yaml.read_call_text(value) if isinstance(value, str) else value
+    call = dict(call) if isinstance(call, dict) else {}
+    if (
+        key != "compressor"
+        or (name := call.pop("name", "")) not in compressors.REGISTRY
+    ):
+        return f"...,  # {value}"
+    arguments = []
+    for at, x in call.items():
+        inner = strict_yaml.read_call_text(x) if isinstance(x, str) else x
+        is_nested = (
+            isinstance(inner, dict) and inner.get("name") in compressors.REGISTRY
+        )
+        written = _source(key if is_nested else "", x)
+        arguments.append(written if isinstance(at, int) else f"{at}={written}")
+    return f"bagua_jax.compressors.{name}({', '.join(arguments)})"

@@ -1,0 +1,1 @@
+"""Figures, and their colors and layout."""

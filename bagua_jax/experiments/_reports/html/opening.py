@@ -1,0 +1,128 @@
+"""The sentences that open a report: which setting was best, and by which measure."""
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from bagua_jax.experiments._reports.quality import percent
+from bagua_jax.experiments._reports.quality.curves import words
+from bagua_jax.experiments._reports.results.standings import Standings
+from bagua_jax.experiments._reports.settings import seeds
+from bagua_jax.experiments._reports.time_and_bytes import simulated, traffic
+
+
+def sentences(
+    table: Standings,
+    rose: Mapping[str, str],
+    networks: Mapping[str, str] | None = None,
+) -> list[str]:
+    """Summarize the settings of one contest.
+
+    Args:
+        table: the settings.
+        rose: :func:`.curves.ended_above` of each.
+        networks: for each network that was asked about, the axis with its seconds.
+    """
+    valid = table.valid
+    if not valid:
+        return ["No run ended with finite numbers."]
+    best = table.best_of(valid)
+    unranked = table.unranked(valid)
+    metric = words(table.metric, table.runs)
+    if not best:
+        return [f"No run ended with a {metric}."]
+    ends = {name: _value(table, table.result(name)[0]) for name in valid}
+    warnings = [f"{_inline(table, name)} {rose[name]}." for name in valid if rose[name]]
+    runs = table.groups[best]
+    if len(table.settings) == 1:
+        settings = runs[0].settings
+        place = "simulated workers" if settings["where"] == "simulate" else "workers"
+        count = settings.get("workers", 1)
+        return [f"On {count} {place}: {metric} {ends[best]}.", *warnings]
+    winners = [best]
+    mean = f" (mean of {len(runs)} seeds)"
+    if len(runs) == 1:
+        winners = [name for name in valid if ends[name] == ends[best]]
+        mean = ""
+    lines = [
+        f"Of {len(table.settings)} settings, {_listed(table, winners)} ended with "
+        f"the best {metric}, {ends[best]}{mean}."
+    ]
+    if len(runs) > 1 and (gaps := table.behind_best(valid)):
+        name, gap = min(gaps.items(), key=lambda pair: abs(pair[1].mean))
+        unit = " points" if table.factor else ""
+        size = gap.text(table.metric, table.factor or 1)
+        verdict = f"differs by {size}{unit} (95 % interval, seed by seed)"
+        verdict = "ended the same" if gap.is_same else verdict
+        lines.append(f"The next, {_inline(table, name)}, {verdict}.")
+    if unranked:
+        lines.append(f"Not ranked, with only one seed: {_listed(table, unranked)}.")
+    ranked = table.only({*valid} - {*unranked})
+    return [*lines, *warnings, *_costs(ranked, networks or {})]
+
+
+def _costs(table: Standings, networks: Mapping[str, str]) -> list[str]:
+    """Say which of the leading settings reached their common value most cheaply."""
+    leaders = table.leaders()
+    if leaders is None:
+        return []
+    lines = []
+    if behind := [name for name in table.settings if name not in leaders.settings]:
+        lines.append(f"Too far behind to compare costs: {_listed(table, behind)}.")
+    needed = [leaders.result(name, "steps")[0] for name in leaders.settings]
+    if len(needed) < 2 or not all(needed):
+        return lines
+    has_server = traffic.has_server(table.runs)
+    on_links = has_server or traffic.records_links(table.runs)
+    if fewest := _cheapest(leaders, "uplink+downlink" if on_links else "bytes"):
+        lines.append(
+            f"To a {words(table.metric, table.runs)} that "
+            f"{'the others' if behind else 'all'} "
+            f"reach ({_value(table, leaders.target)}), {fewest} sent the fewest bytes."
+        )
+    if simulated.has_clock(table.runs) and (first := _cheapest(leaders, "predicted")):
+        target = _value(table, leaders.target)
+        lines.append(f"In simulated time, {first} reached {target} first.")
+    fastest = {network: _cheapest(leaders, axis) for network, axis in networks.items()}
+    wins = [f"{k} on {_joined(x)}" for k, x in seeds.by_value(fastest).items() if k]
+    if wins and not has_server:  # the predictions are of exchanges between peers
+        lines.append(
+            f"Predicted communication alone is shortest for {'; '.join(wins)}."
+        )
+    return lines
+
+
+def _cheapest(table: Standings, axis: str) -> str:
+    """List the cheapest setting and its equals; empty if some cost is unknown."""
+    results = {name: table.result(name, axis) for name in table.settings}
+    if any(fault for _, _, fault in results.values()):
+        return ""
+    least, _, _ = results[table.best_of(results, table.column(axis))]
+    return _listed(
+        table, [name for name, (mean, _, _) in results.items() if mean == least]
+    )
+
+
+def _value(table: Standings, value: float) -> str:
+    return percent.text(value, table.factor, " %")
+
+
+def _inline(table: Standings, name: str) -> str:
+    """Name a setting inside a sentence, as in ``bytegrad (rate 0.1)``."""
+    label = table.grid.labels[name]
+    settings = name.removeprefix(f"{label}, ")
+    if settings == name:
+        return name
+    if "(" in settings:
+        return f"{label} with {settings}"
+    return f"{label} ({settings})"
+
+
+def _listed(table: Standings, names: Iterable[str]) -> str:
+    """List the first few settings in a sentence."""
+    shown = [_inline(table, name) for name in names]
+    return _joined(
+        shown if len(shown) < 4 else [*shown[:2], f"{len(shown) - 2} others"]
+    )
+
+
+def _joined(parts: Sequence[str]) -> str:
+    return " and ".join(filter(None, [", ".join(parts[:-1]), parts[-1]]))

@@ -1,0 +1,1 @@
+"""Read the learning curves of other programs."""

@@ -1,0 +1,1 @@
+"""What runs have learned: their metrics and curves."""

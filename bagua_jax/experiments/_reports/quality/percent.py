@@ -1,0 +1,53 @@
+"""Show an accuracy in percent, whether a task returns it as a share or in percent."""
+
+import math
+from collections.abc import Iterable
+
+from bagua_jax.experiments._reports.settings.seeds import written
+from bagua_jax.experiments.runs import _series, _undefined
+from bagua_jax.experiments.runs.finished import Finished
+
+_ROUNDING = 1.01  # of a share that was summed in a narrow type
+
+
+def factor(metric: str, runs: Iterable[Finished] = ()) -> int | None:
+    """Return the factor that turns a metric into percent; ``None`` if there is none.
+
+    Args:
+        metric: a name such as ``eval/accuracy``.
+        runs: runs of one task. All their records decide, so a table has one unit.
+    """
+    if "accuracy" not in metric:
+        return None
+    largest = 0
+    for run in runs:
+        _, values = _series.curve(run.metrics, metric)
+        largest = max(largest, run.summary.get(metric) or 0, values.max(initial=0))
+    return next((x for x in (100, 1) if x * largest <= 100 * _ROUNDING), None)
+
+
+def text(value: float | None, factor: int | None, sign: str = "%") -> str:
+    """Format one value of a metric.
+
+    >>> text(0.939, 100), text(93.9, 1), text(0.939, None)
+    ('93.9%', '93.9%', '0.939')
+    """
+    if value is None:
+        return _undefined.WORD
+    return f"{factor * value:.1f}{sign}" if factor else f"{value:.3g}"
+
+
+def mean_text(
+    factor: int | None,
+    mean: float,
+    error: float = math.nan,
+    decimals: int | None = None,
+) -> str:
+    """Format a mean over seeds with its standard error.
+
+    >>> mean_text(100, 0.97123, 0.0021), mean_text(None, 0.5)
+    ('97.12 ± 0.21%', '0.5')
+    """
+    if factor:
+        return written(factor * mean, factor * error, decimals) + "%"
+    return written(mean, error, decimals)

@@ -1,0 +1,1 @@
+"""The numbers of all reports: means, rankings, gains and effects."""

@@ -1,0 +1,98 @@
+"""Say if runs are ranked although they had very different budgets, or other data."""
+
+import dataclasses
+import math
+from collections.abc import Callable, Mapping, Sequence
+
+from bagua_jax.experiments._reports.results.standings import Standings
+from bagua_jax.experiments._reports.settings import seeds
+from bagua_jax.experiments.runs._accounting import totals
+from bagua_jax.experiments.runs.finished import Finished
+
+_GREAT = 2.0  # a ratio of budgets
+_NOT_POOLED = 1.5  # a ratio of data; equal shards drop or repeat only a few samples
+
+
+@dataclasses.dataclass(frozen=True)
+class Doubt:
+    """A sentence; it is ``serious`` if runs on a clock share neither time nor work."""
+
+    text: str
+    is_serious: bool
+
+
+def of(table: Standings) -> Doubt | None:
+    """Compare the simulated times and the epochs of the settings of each problem.
+
+    Work may differ if the times are alike, because that is what a clock is for.
+    """
+    doubts = []
+    for names in table.problems.values():
+        groups = {x: table.groups[x] for x in names if not table.has_diverged(x)}
+        runs = [run for own in groups.values() for run in own]
+        work = _gap(groups, lambda run: totals.at_end(run, "epochs"), "the epochs")
+        if all(map(totals.has_clock, runs)):
+            if time := _gap(groups, _budget, "the simulated time"):
+                cure = "give the length as `seconds`, or compare with --until"
+                doubts.append(Doubt(_sentence(time, cure), bool(work)))
+        elif work:
+            cure = "compare with --until and --against epochs"
+            doubts.append(Doubt(_sentence(work, cure), False))
+    return max(doubts, key=lambda doubt: doubt.is_serious, default=None)
+
+
+def notes(table: Standings) -> list[str]:
+    """Return the sentence of :func:`of`, if there is one."""
+    doubt = of(table)
+    return [doubt.text] if doubt else []
+
+
+def other_data(runs: Sequence[Finished]) -> list[str]:
+    """Name an entry with one worker whose task has made it less data than the rest."""
+    sizes = {}
+    for run in runs:
+        samples = totals.at_end(run, "samples")
+        epochs = totals.at_end(run, "epochs")
+        if samples and epochs:
+            sizes[run.label, run.run.task, run.run.workers] = samples / epochs
+    alone = {
+        label: None
+        for (label, task, workers), size in sizes.items()
+        for (other, its_task, _), its_size in sizes.items()
+        if workers == 1 and other != label and its_task == task
+        if its_size > _NOT_POOLED * size
+    }
+    return [
+        f"{label} does not train on the pooled data of the others, but on a part: the "
+        "task makes samples for each worker. Its results are of another problem."
+        for label in alone
+    ]
+
+
+def _budget(run: Finished) -> float | None:
+    return run.run.seconds or totals.of_clock(run, "seconds")
+
+
+def _gap(
+    groups: Mapping[str, Sequence[Finished]],
+    cost: Callable[[Finished], float | None],
+    what: str,
+) -> str:
+    """Name the settings with the most and the least of a cost, if that is a lot."""
+    means = {
+        name: seeds.over_seeds([cost(run) or math.nan for run in runs])[0]
+        for name, runs in groups.items()
+    }
+    known = [name for name, mean in means.items() if mean > 0]
+    if not known:
+        return ""
+    most = max(known, key=means.__getitem__)
+    least = min(known, key=means.__getitem__)
+    ratio = means[most] / means[least]
+    if ratio <= _GREAT * (1 + 1e-9):
+        return ""
+    return f"{most} had {seeds.written(float(f'{ratio:.2g}'))} times {what} of {least}"
+
+
+def _sentence(gap: str, cure: str) -> str:
+    return f"Final values are of unequal budgets: {gap}. For a fair ranking, {cure}."

@@ -1,0 +1,1 @@
+"""What runs have cost, or would cost on another network."""

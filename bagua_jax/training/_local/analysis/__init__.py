@@ -1,0 +1,1 @@
+"""Trace the user's step, and find out what it does."""

@@ -1,0 +1,1 @@
+"""Trees of arrays, and their places on devices."""

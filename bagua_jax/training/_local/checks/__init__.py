@@ -1,0 +1,1 @@
+"""Warnings and refusals; none of them changes a number."""

@@ -1,0 +1,1 @@
+"""The state of all workers: its layout, its exchange and its edits."""

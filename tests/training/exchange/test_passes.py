@@ -19,8 +19,6 @@ from bagua_jax import Workers, exchange_state
 from bagua_jax import algorithms as alg
 from bagua_jax.compressors import blockwise, cast, topk
 
-pytestmark = pytest.mark.quick
-
 EXACT = alg.gradient_allreduce(axis_name="data")
 HALF = cast("bfloat16")
 BLOCKS = blockwise(8, 128, keep_zero=True)
@@ -107,7 +105,8 @@ def check_no_copy(loss_fn, params, n, kind=AxisType.Auto, exchange=EXACT):
     return distance(compiled(w, x), expected)
 
 
-@pytest.mark.release_except("matmul", "cast view", "heads", "scanned")
+@pytest.mark.quick
+@pytest.mark.release_except("matmul", "cast view", "scanned")
 @pytest.mark.parametrize("name", LAYERS)
 def test_no_gradient_is_copied_to_transpose_it(name):
     layer, shape = LAYERS[name]
@@ -123,14 +122,13 @@ def test_the_same_holds_on_other_meshes(n, kind):
     assert check_no_copy(loss_of(layer), draw(0, *shape), n, AxisType[kind]) < 1e-5
 
 
-@pytest.mark.release
+@pytest.mark.release_except("matmul")
 @pytest.mark.parametrize("name", ["matmul", "scanned"])
 def test_the_same_holds_with_a_compressor(name):
     layer, shape = LAYERS[name]
     assert check_no_copy(loss_of(layer), draw(0, *shape), 3, exchange=BLOCKS) < 2e-2
 
 
-@pytest.mark.release
 def test_the_same_holds_for_layers_of_flax_and_equinox():
     nn, eqx = pytest.importorskip("flax.linen"), pytest.importorskip("equinox")
     key, x = jax.random.key(0), jnp.zeros((1, 4, WIDTH))

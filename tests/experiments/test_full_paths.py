@@ -64,3 +64,8 @@ def test_a_folder_hides_no_shipped_config(tmp_path, monkeypatch):
     assert earlier.is_config(Path("digits"))  # compare also takes folders of runs
     Path("digits/summary.json").touch()
     assert not earlier.is_config(Path("digits"))
+
+
+def test_an_argument_that_is_written_as_a_field_gets_its_path():
+    with pytest.raises(ConfigError, match=r"'algorithms\.d\.local_steps'\? Write"):
+        configs.parse_experiment(CONFIG | {"local_steps": 4})

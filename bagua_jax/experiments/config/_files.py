@@ -2,6 +2,7 @@
 
 import dataclasses
 import importlib.resources
+import inspect
 import os
 from pathlib import Path
 from typing import Any
@@ -125,10 +126,30 @@ def parse_experiment(raw: Any) -> ExperimentConfig:
         raw = raw | {"claims": tuple(claims)}
     if isinstance(raw, dict):
         raw = _without_dumped_steps(raw)
+        _refuse_arguments(raw)
     config = parse_dataclass(ExperimentConfig, raw, "")
     for algorithm in config.algorithms:  # a flag or a grid may yet set the rate
         _entry_optimizers.warn_of(algorithm, config.optimizer, minds_rate=False)
     return config
+
+
+def _refuse_arguments(raw: dict[str, Any]) -> None:
+    """Name the entry of an algorithm whose argument is written as a field."""
+    known = (
+        *dataclasses.fields(ExperimentConfig),
+        *dataclasses.fields(OptimizerConfig),
+    )
+    for key in (key for key in raw if key not in {field.name for field in known}):
+        from bagua_jax.algorithms import REGISTRY  # imports jax
+
+        for algorithm in (x for x in raw.get("algorithms", ()) if x.name in REGISTRY):
+            arguments = inspect.signature(REGISTRY[algorithm.name].factory).parameters
+            if key in arguments and key != "axis_name":
+                raise ConfigError(
+                    f"{key} = {quote(raw[key])}: unknown field {quote(key)}; did you "
+                    f"mean 'algorithms.{algorithm.label}.{key}'? Write it in that "
+                    f"entry, as in {{name: {algorithm.name}, {key}: ...}}."
+                )
 
 
 def _without_dumped_steps(raw: dict[str, Any]) -> dict[str, Any]:

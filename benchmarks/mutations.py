@@ -144,8 +144,8 @@ MUTATIONS = {
     "owners forget their error": Mutation(
         "the error of the second compression is not added back",
         "bagua_jax/primitives/scatter_reduce.py",
-        "mean += owner if is_part else",
-        "mean += 0 * owner[0] if is_part else 0 *",
+        "mean += error if is_part else",
+        "mean += 0 * error[0] if is_part else 0 *",
         "tests/primitives/test_primitives.py -k 'telescopes or error_feedback'",
     ),
     "padding is not cleared": Mutation(

@@ -180,6 +180,9 @@ ROWS = [
 ]
 
 
+@pytest.mark.release_except(
+    "choco_sgd", "diana", "qadam", "one_bit_adam", "zero_one_adam", "slowmo"
+)
 @pytest.mark.parametrize(("name", "options", "oracle"), ROWS, ids=[r[0] for r in ROWS])
 def test_unusual_values_follow_the_oracle(name, options, oracle):
     entry, sgd = REGISTRY[name], optax.sgd(p.lr)

@@ -186,7 +186,6 @@ def test_no_sample_affects_another_and_no_nan_is_hidden(name):
     )
 
 
-@pytest.mark.release
 def test_devices_rows_and_directions_draw_independently_and_remat_draws_again():
     coarse = compressors.blockwise(2, 128, "stochastic")
     ring, x = [(0, 1), (1, 0)], np.broadcast_to(draw(128), (2, 400, 128))

@@ -51,7 +51,6 @@ def batch(n: int):
     return np.random.default_rng(0).standard_normal((4, 16, 8)).astype(np.float32)[:n]
 
 
-@pytest.mark.release
 def test_a_checkpoint_restores_on_other_devices_and_on_fewer_workers(devices, tmp_path):
     loop = loop_of(Workers.devices(4))
     state, _ = loop.step(loop.init(KEY), batch(4))

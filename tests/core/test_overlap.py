@@ -209,7 +209,6 @@ def test_delay_until_keeps_its_input_for_any_token():
         assert_equal(jax.jit(overlap.ties.after)(token, x), x)
 
 
-@pytest.mark.release
 def test_traffic_matches_an_exchange_after_the_backward_pass():
     workers = Workers.devices(8)
     exchange = EXCHANGES["bytegrad"](workers.axis_name, PART_BYTES)

@@ -215,7 +215,6 @@ def test_stacked_layers_under_an_unknown_dict_key_warn():
         dion(axis_name=AXIS).init(model("blocks"))
 
 
-@pytest.mark.release
 def test_dion_updates_stacked_gain_vectors_with_adam():
     """Gains use dion's fallback optimizer: a tiny gradient moves them as Adam would."""
     tx = dion(0.01, axis_name=AXIS, weight_decay=0.0)

@@ -60,7 +60,6 @@ def loop(levels, targets, merge):
     return model
 
 
-@pytest.mark.release
 def test_training_with_two_server_levels_matches_a_reference_loop(trip):
     levels = virtual.two_levels(trip, [0, 0, 1, 1, 1, 2], between=3.0, every=4)
     assert (np.diff(levels.time) >= 0).all()

@@ -36,7 +36,7 @@ def later(*values):
     ("sizes", "compressor", "is_sharded", "dtype"),
     [
         ({"node": 3, "local": 2}, blockwise(4, 100), True, "float32"),
-        ({"data": 8}, CODEC, False, "float32"),
+        later({"data": 8}, CODEC, False, "float32"),
         later({"data": 2}, CODEC, False, "bfloat16"),
         later({"data": 4}, blockwise(5, 2**30), True, "float32"),
         later({"node": 2, "local": 2}, CODEC, True, "complex64"),

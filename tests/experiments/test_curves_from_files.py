@@ -509,6 +509,7 @@ def test_folders_of_validation_and_test_are_not_one_curve(events):
 STEPS, TRAIN, VAL = [1, 2, 3], [3.0, 2.0, 1.0], [3.5, 2.5, 1.5]
 COLUMNS = {"step": STEPS, "loss": TRAIN, "val_loss": VAL}
 KERAS = {"loss": TRAIN, "val_loss": VAL}
+BY_SPLIT = {"train": TRAIN, "val": VAL}
 SETTINGS = {"lr": 0.1, "epochs": 9, "steps": 7, "loss": "mse", "eval_every": 5}
 SETTINGS |= {"layers": [8, 8], "loss_weights": [1, 2], "losses": ["l1", "l2"]}
 NUMBERED = "steps 1 to 3"
@@ -558,6 +559,22 @@ FORMS = {
     "columns": (COLUMNS,),
     "keras": (KERAS | {"lr": [1, 1, 1]}, NUMBERED),
     "keras with settings": ({"params": SETTINGS, "history": KERAS}, NUMBERED),
+    "no steps": ({"lr": 0.1, "history": rows(**KERAS)}, NUMBERED),
+    "lines without steps": (
+        (SETTINGS, *rows(**KERAS), {"test_acc": 1}),
+        NUMBERED,
+        LEFT_OUT,
+    ),
+    "turns without steps": (
+        [{"split": k, "loss": x[i]} for i in range(3) for k, x in BY_SPLIT.items()],
+        NUMBERED,
+    ),
+    "lists without steps": (
+        {k: rows(loss=x) for k, x in BY_SPLIT.items()} | {"test_acc": 1},
+        JOINED,
+        NUMBERED,
+        LEFT_OUT,
+    ),
     "a result in a list": (COLUMNS | {"test_acc": [0.5]}, LEFT_OUT),
     "steps outside": ({"steps": STEPS, "history": KERAS},),
     "by split": ({"train": {"loss": TRAIN}, "val": {"loss": VAL}}, NUMBERED),
@@ -632,7 +649,7 @@ def test_several_curves_are_named_and_each_is_a_run(read):
     [
         (COLUMNS | {"val_loss": [2, 1]}, "'step' has 3 values, but 'val_loss' has 2"),
         (COLUMNS | {"val_loss": [2, "oops", 1]}, "record 2: val_loss: 'oops' is not"),
-        ({"lr": 1, "log": rows(**KERAS)}, "needs JSON with a field `step`; got loss"),
+        ({"log": rows(**KERAS)[:1]}, "needs JSON with a field `step`; got loss"),
         ([{"step": 1, "lr": 1}, {"val_loss": 2}], "no record with a metric has a step"),
         ({"title": "", "where": "", "results": ROWS}, "has no learning curve"),
     ],

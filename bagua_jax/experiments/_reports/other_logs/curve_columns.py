@@ -99,6 +99,50 @@ def records(columns: Columns, where: str) -> list[Record]:
     return joined(found, axis.unit)
 
 
+def of_records(rows: Sequence[Record]) -> tuple[Columns, list[Record]]:
+    """Return the lists in records that have no step, and the record of final results.
+
+    A record that only adds metrics to the one before it is a part of that entry.
+
+    Example:
+        >>> of_records([{"loss": "2"}, {"loss": "1"}, {"val_loss": "3"}, {"loss": "0"}])
+        ({'loss': ['2', '1', '0'], 'val_loss': ['', '3', '']}, [])
+    """
+    rows = [*map(_with_split_in_names, rows)]
+    closing = []
+    if rows[1:] and not _metrics(rows[0]) and not rows[0].keys() <= rows[1].keys():
+        del rows[0]  # the settings
+    if (
+        rows[1:]
+        and rows[-1]
+        and all(row.keys().isdisjoint(rows[-1]) for row in rows[:-1])
+    ):
+        closing.append(rows.pop())
+    entries: list[Record] = []
+    for row in rows:
+        earlier = _metrics(entries[-1]) if entries else set()
+        if earlier and _metrics(row) and earlier.isdisjoint(row):
+            entries[-1] = entries[-1] | row
+        else:
+            entries.append(row)
+    fields = dict.fromkeys(name for entry in entries for name in entry)
+    return {k: [entry.get(k, "") for entry in entries] for k in fields}, closing
+
+
+def _metrics(row: Record) -> set[str]:
+    return {
+        k for k, x in row.items() if names.is_loss_or_accuracy(k) and NUMBER.match(x)
+    }
+
+
+def _with_split_in_names(row: Record) -> Record:
+    for field in names.SPLIT_COLUMNS:
+        if word := names.split_of_key(row.get(field, "")):
+            rest = {k: x for k, x in row.items() if k != field}
+            return {f"{word}/" * names.is_curve(k) + k: x for k, x in rest.items()}
+    return row
+
+
 def _is_setting(name: str, values: Sequence[str]) -> bool:
     """Return whether a list such as ``losses`` or ``loss_weights`` is no curve."""
     return not any(map(NUMBER.match, values)) or "weights" in names.words(name)
@@ -139,8 +183,8 @@ def _warn_of_guesses(
 ) -> None:
     if axis.is_made_up:
         warn(
-            f"{where}: has no list `step` or `epoch`, so the entries of its lists "
-            f"count as the steps 1 to {len(axis.counters['step']):,}."
+            f"{where}: has no `step` or `epoch`, so the entries of its lists count "
+            f"as the steps 1 to {len(axis.counters['step']):,}."
         )
     for name, counter in counter_of.items():
         count = len(axis.counters[counter])

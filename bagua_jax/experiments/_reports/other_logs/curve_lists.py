@@ -24,11 +24,15 @@ class _Curve:
         place: the keys, and the positions from 1, that lead to it.
         records: with flat names.
         settings: the other scalars on the way to it, by their last key.
+        closing: the final results next to it, which have no step.
+        parts: the records of each list, if several lists were joined.
     """
 
     place: tuple[str | int, ...]
     records: list[Record]
     settings: Record = dataclasses.field(default_factory=dict)
+    closing: list[Record] = dataclasses.field(default_factory=list)
+    parts: list[list[Record]] = dataclasses.field(default_factory=list)
 
     @property
     def name(self) -> str:
@@ -67,8 +71,10 @@ def records(documents: list[Any], where: str) -> list[Record]:
         [{'step': '1', 'loss': '2'}]
     """
     found = _in_list(documents, (), where)
+    if found and not found[0].unit:
+        found = _beside({}, [_numbered(curve, where) for curve in found], where)
     if len(found) < 2 or not found[0].unit:
-        return found[0].records if found else [*map(flat, documents)]
+        return found[0].records + found[0].closing if found else [*map(flat, documents)]
     listed = ", ".join(curve.name for curve in found[:_MOST_NAMED])
     more = f" and {len(found) - _MOST_NAMED} more" * (len(found) > _MOST_NAMED)
     warn(f"{where}: has several curves, and each is read as a run: {listed}{more}.")
@@ -79,7 +85,7 @@ def records(documents: list[Any], where: str) -> list[Record]:
     return [
         own | record
         for curve, own in zip(found, _differences(found), strict=True)
-        for record in _counted_in(units[0], curve.records)
+        for record in _counted_in(units[0], curve.records + curve.closing)
     ]
 
 
@@ -134,6 +140,9 @@ def _in_list(items: list[Any], place: tuple, where: str) -> list[_Curve]:
     if found := [curve for own in each for curve in own]:
         beside = [row for row, own in zip(rows, each, strict=True) if not own]
         return _beside({k: x for row in beside for k, x in row.items()}, found, where)
+    if step and step.endswith("s") and rows[2:] and sum(step in x for x in rows) == 1:
+        # It is a setting such as epochs, next to records without a step.
+        rows = [{k: x for k, x in row.items() if not names.unit(k)} for row in rows]
     has_curve = step or any(map(names.is_loss_or_accuracy, set().union(*rows)))
     return [_Curve(place, rows)] if has_curve else []
 
@@ -245,6 +254,19 @@ def _by_numbers(fields: dict[str, Any], place: tuple, where: str) -> list[Record
     return [{"step": key} | rows[key] for key in keys]
 
 
+def _numbered(curve: _Curve, where: str) -> _Curve:
+    """Read records without steps like a list for each metric; one alone is no curve."""
+    columns, closing = {}, []
+    for part in curve.parts or [curve.records]:
+        own, results = curve_columns.of_records(part)
+        columns = {**own, **columns}
+        closing += results
+    if max(map(len, columns.values()), default=0) < 2:
+        return curve
+    rows = curve_columns.records(columns, _at(where, curve.place)) or curve.records
+    return dataclasses.replace(curve, records=rows, closing=closing + curve.closing)
+
+
 def _is_table(fields: dict[str, Any]) -> bool:
     match fields:
         case {"columns": [*header], "data": [*rows]}:
@@ -304,7 +326,7 @@ def _one_of(group: Sequence[_Curve], where: str) -> _Curve:
             f"its {main.unit}s: {', '.join(others)}."
         )
     lists = [_counted_in(main.unit, curve.records) for curve in kept]
-    return _Curve(main.place, curve_columns.joined(lists, main.unit))
+    return _Curve(main.place, curve_columns.joined(lists, main.unit), parts=lists)
 
 
 def _counted_in(unit: str, rows: list[Record]) -> list[Record]:
@@ -335,7 +357,12 @@ def _beside(scalars: Record, curves: list[_Curve], where: str) -> list[_Curve]:
         and names.find_time([last]) is None
     }
     closing = [results] if results and len(curves) == 1 else []
-    return [_Curve(x.place, x.records + closing, settings | x.settings) for x in curves]
+    return [
+        dataclasses.replace(
+            curve, settings=settings | curve.settings, closing=curve.closing + closing
+        )
+        for curve in curves
+    ]
 
 
 def _differences(curves: Sequence[_Curve]) -> list[Record]:

@@ -3,6 +3,7 @@
 import re
 
 TRAIN, EVAL = "train", "eval"
+SPLIT_COLUMNS = ("split", "phase", "mode", "set")
 
 _SPLITS = {
     **dict.fromkeys(("train", "training", "tr", "trn"), TRAIN),

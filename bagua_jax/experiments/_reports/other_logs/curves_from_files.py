@@ -22,7 +22,6 @@ from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 _EVENT_FILE_GLOB = "*tfevents*"
 _RUN_COLUMNS = ("run", "run_name", "run_id", "name", "dir_name", "experiment", "seed")
 _TAG_COLUMNS = ("tag", "key", "metric")
-_SPLIT_COLUMNS = ("split", "phase", "mode", "set")
 _DATA_COLUMNS = ("dataset", "data_set", "data", "subset", "loader", "dataloader_idx")
 _NOT_FINITE = re.compile(r"[-+]?(nan|inf|infinity)", re.IGNORECASE)
 _MISSING = ("na", "n/a", "none", "null")
@@ -191,7 +190,7 @@ def _read_table(path: Path) -> dict[str, Log]:
     curve_fields.fill_down(cells, step, described)
     runs, tags, splits, data = (
         [i for i, name in enumerate(plain) if name in known]
-        for known in (_RUN_COLUMNS, _TAG_COLUMNS, _SPLIT_COLUMNS, _DATA_COLUMNS)
+        for known in (_RUN_COLUMNS, _TAG_COLUMNS, names.SPLIT_COLUMNS, _DATA_COLUMNS)
     )
     runs = [i for i in runs if len({row[i] for row in cells}) > 1]
     # A column `data` may also hold the seconds that loading took.

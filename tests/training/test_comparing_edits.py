@@ -14,7 +14,14 @@ from two_processes import run_two
 
 import bagua_jax
 from bagua_jax import Workers, compare
-from bagua_jax.algorithms import decentralized, gradient_allreduce, local_sgd, qadam
+from bagua_jax.algorithms import (
+    bytegrad,
+    decentralized,
+    gradient_allreduce,
+    local_sgd,
+    powersgd,
+    qadam,
+)
 
 RNG = np.random.default_rng(0)
 # With 4 workers, a stack of the last array has the shape of the second one.
@@ -56,7 +63,8 @@ def make_step(tx, has, *, is_mapped, exchange=lambda grads: grads):
             h *= jax.random.bernoulli(key, 0.7, h.shape)
         errors = (h @ params[1] + params[2][None] - x[:, :4]) ** 2
         rows = len(ROWS) if "global size" in has else len(x)
-        return errors.sum(1).sum() / (1 if "sum loss" in has else rows), means
+        loss = errors.sum(1).sum() / (1 if "sum loss" in has else rows)
+        return pmean(loss) if "mean in loss" in has else loss, means
 
     def step(state, x):
         key = jax.random.key(0)
@@ -74,6 +82,13 @@ def make_step(tx, has, *, is_mapped, exchange=lambda grads: grads):
             metrics["norm"] = optax.tree.norm(grads)
         if "counts" in has:
             metrics = {"loss": loss * len(x), "rows": jnp.ones_like(x[:, 0]).sum()}
+        if "pairs" in has:
+            metrics["pairs"] = x[:, :4].T @ x[:, :4]  # of the shape of a parameter
+            metrics["spread"] = (x @ params[0]).std(ddof=1)
+        if "global share" in has or "unused share" in has:
+            share = jnp.abs(x[:, 0]).sum() / len(ROWS)
+            metrics["tokens"] = jnp.ones_like(x[:, 0]).sum()
+            metrics |= {"share": share} if "global share" in has else {}
         if "clips" in has:
             grads = optax.tree.scale(0.1 / optax.tree.norm(grads), grads)
         if "high limit" in has:
@@ -83,6 +98,8 @@ def make_step(tx, has, *, is_mapped, exchange=lambda grads: grads):
         if "skips" in has:
             is_finite = jnp.isfinite(optax.tree.norm(grads))
             params = optax.tree.where(is_finite, params, state["params"])
+        if "stale" in has:
+            opt = state["opt"]
         if "copies" in has:
             params = of_first_device(params)
         new = state | {"params": params, "opt": opt, "count": state["count"] + 1}
@@ -116,6 +133,7 @@ def arguments(style, edit, has=(), optimizer=MOMENTUM, n=4):
 
     tx = {
         "chain": optax.chain(EXACT, optimizer),
+        "bytegrad": optax.chain(bytegrad(axis_name="data"), optimizer),
         "late": optax.chain(optax.clip_by_global_norm(1e3), EXACT, optimizer),
         "guarded": bagua_jax.skip_not_finite(optax.chain(EXACT, optimizer), "data", 3),
         "models": optax.chain(optimizer, EVERY_STEP),
@@ -136,8 +154,10 @@ def arguments(style, edit, has=(), optimizer=MOMENTUM, n=4):
             grads, _ = EXACT.update(grads, EXACT.init(grads))
         return optax.tree.scale(n, grads) if "sums" in has else grads
 
-    plain = make_step(optimizer, has, is_mapped=True, exchange=pmean)
-    new = make_step(tx, {*has} - {"JAX sums"}, is_mapped=True, exchange=exchange)
+    old = (lambda grads: jax.lax.psum(grads, "data")) if "psum" in has else pmean
+    plain = make_step(optimizer, {*has} - {"stale"}, is_mapped=True, exchange=old)
+    has_now = {*has} - {"JAX sums", "mean in loss"}
+    new = make_step(tx, has_now, is_mapped=True, exchange=exchange)
     states = first_state(optimizer), first_state(tx)
     if style == "pmap":
         states = jax.tree.map(lambda x: jnp.stack([x] * n), states)
@@ -184,6 +204,7 @@ RIGHT = {
     "local, -": "",
     "local, -, background": "",
     "local, -, counts": "as a sum over the workers",
+    "local, -, pairs, unused share": r"\['pairs'\], .*\['spread'\] differ, because",
 }
 
 
@@ -246,6 +267,10 @@ WRONG = {
     "pmap, models, rolls": "some rows count more",
     "pmap, models, rolls, adam": r"\.mu.* some rows count more",
     "pmap, models, sums, adam, dropout": r"\.mu.* 4 times .* summed over the workers",
+    "pmap, chain, psum": "0.25 times .* the plain step sums .* gradients by 4",
+    "pmap, models, psum, adam": "the plain step sums",
+    "pmap, chain, stale, adam": r"returns .*\.mu\[0\] unchanged",
+    "pmap, models, stale": r"returns .*\.trace\[0\] unchanged",
     "pmap, reversed": "must come last",
     "pmap, none": f"{APART}.* no algorithm exchanges it",
     "pmap, none, adam, statistics": APART,
@@ -254,28 +279,40 @@ WRONG = {
     "data_parallel, none": APART,
     "data_parallel, models, sums": "4 times",
     "data_parallel, gradients, whole batch": "the same gradient",
+    "data_parallel, gradients, whole batch, dropout": "gets the whole batch",
+    "data_parallel, models, whole batch, dropout": "gets the whole batch",
     "unchecked, models": r"\.trace\[0\] differs between devices.*data_parallel",
     "unchecked, none": APART,
     "shard_map, chain, JAX sums": "0.25 times .* multiply SGD's learning rate by 4",
+    "shard_map, bytegrad, JAX sums": "multiply SGD's learning rate by 4",
+    "shard_map, bytegrad, JAX sums, mean in loss": "are compressed, .* by bytegrad",
     "local, -, forgets one, dropout": rf"{APART}\[2\].*params=",
+    "local, -, global share, pairs": "divides a sum by 24",
     "local, -, global size": "divides a sum by 24",
     "local, -, global size, clips": "divides a sum by 24",
     "local, -, global size, dropout, statistics, adam": "divides a sum by 24",
     "local, -, sum loss": "0.25 times .* a sum over rows",
     "local, -, dropout, fixed key": 'same random numbers .* noise="all"',
     "local, -, whole batch": "the same gradient",
+    "local, -, whole batch, dropout": "gets the whole batch",
 }
 
 
 @pytest.mark.release_except(
     "pmap, gradients, pmean stays",
+    "pmap, chain, psum",
+    "pmap, chain, stale, adam",
     "data_parallel, none",
+    "data_parallel, gradients, whole batch, dropout",
+    "shard_map, bytegrad, JAX sums, mean in loss",
     "local, -, global size, dropout, statistics, adam",
 )
 @pytest.mark.parametrize("case", WRONG)
 def test_a_wrong_edit_is_different_with_its_cause(case):
     verdict = report(case).splitlines()[0]
     assert re.match(f"different: .*{WRONG[case]}", verdict), verdict
+    if case.split(", ")[1] not in ("bytegrad", "gossip"):  # it is exact already
+        assert not re.search("compressed|gradient_allreduce|local_sgd", verdict)
 
 
 CHANGED = {
@@ -285,7 +322,9 @@ CHANGED = {
     "data_parallel, models, clips": "Adam or clipping .* plain SGD",
     "data_parallel, models, adam, JAX sums": "Adam or clipping .* plain SGD",
     "local, -, adam": "Adam or clipping .* plain SGD",
+    "local, -, adam, pairs": "Adam or clipping .* plain SGD",
     "local, -, dropout": "dropout.* plain SGD",
+    "local, -, dropout, pairs": "dropout.* plain SGD",
     "local, -, statistics": "batch statistics.* plain SGD",
 }
 
@@ -350,6 +389,43 @@ def test_the_checks_of_a_weighted_gradient_are_no_mistake():
     new = make(weighted, lambda grad: EXACT.update(grad, EXACT.init(grad))[0])
     given = np.stack([PARAMS[0]] * 4), ROWS.reshape(4, 6, 6)
     assert compare(make(jax.value_and_grad, pmean), new, *given).startswith("equal")
+
+
+def test_a_compressor_that_is_exact_on_equal_rows_is_named_as_the_cause():
+    w = np.float32(np.random.default_rng(1).normal(size=(6, 40)))
+    low_rank = powersgd(rank=1, axis_name="data")
+
+    def make(exchange):
+        def step(w, x):
+            loss, grad = jax.value_and_grad(lambda w: jnp.mean((x @ w) ** 2))(w)
+            return w - exchange(grad), loss
+
+        return jax.pmap(step, "data")
+
+    new = make(lambda grad: low_rank.update(grad, low_rank.init(grad))[0])
+    with warnings.catch_warnings(action="ignore"):  # about its state in checkpoints
+        said = compare(make(pmean), new, np.stack([w] * 4), ROWS[:4, None])
+    assert re.match("different: .* are compressed, .* by powersgd", said), said
+
+
+@pytest.mark.release_except("1-equal")
+@pytest.mark.parametrize(("factor", "verdict"), [(1, "equal"), (2, "different")])
+def test_a_log_may_differ_only_as_the_plain_step_does_on_fewer_rows(factor, verdict):
+    def make(factor):
+        def step(w, x):
+            loss, grad = jax.value_and_grad(lambda w: jnp.mean((x @ w) ** 2))(w)
+            _unused = x[:, 0].sum() / len(ROWS)
+            return w - grad, {"loss": loss, "pairs": factor * x.T @ x}
+
+        return jax.jit(step)
+
+    workers = Workers.on(mesh_of(), "data")
+    new = bagua_jax.local_training(
+        make(factor), EVERY_STEP, workers, params=lambda w: w
+    )
+    with pytest.warns(UserWarning, match="divides a sum by 24"):
+        said = compare(make(1), new, PARAMS[0], sharded(ROWS))
+    assert re.match(rf"{verdict}: .*\['pairs'\] differs", said), said
 
 
 def test_statistics_that_move_in_a_warm_up_do_not_show_that_an_edit_is_right():

@@ -38,18 +38,19 @@ _OWN_BATCH_SIZE = (
     "Each worker runs the step on its own rows, so take a mean over them, and read the "
     "batch size from their shape."
 )
+_EXACT_MEAN = "gradient_allreduce(axis_name=...), also as exchange="
 _EVERY_STEP = "local_sgd(local_steps=1, axis_name=...)"
 
-NO_MEAN_OVER_ROWS = (
+_NO_MEAN_OVER_ROWS = (
     "it is not a mean over rows: it divides by a count of samples or tokens, or uses "
     f"statistics of the batch. {_GLOBAL_LOSS}"
 )
-READS_OWN_GRADIENT = (
+_READS_OWN_GRADIENT = (
     "the steps agree if all workers get the same rows, so a line clips, logs or picks "
     "one worker's own gradient. Call the algorithm where the pmean was, before that "
     "line and before the optimizer."
 )
-UNEQUAL_WEIGHTS = (
+_UNEQUAL_WEIGHTS = (
     "the steps agree only if all workers get the same rows, so some rows count more "
     "than others. Check that each row reaches one worker, and that no line copies one "
     "device's values to the others."
@@ -61,8 +62,11 @@ UNDECLARED = (
 )
 
 
-def in_program(new: Program) -> str:
-    """Name a mistake that the exact algorithm can hide; or return ""."""
+def in_program(new: Program, divided: set[tuple[int, ...]]) -> str:
+    """Name a mistake that the exact algorithm can hide; or return "".
+
+    ``divided`` has the shapes of the inputs that the plain step divides among devices.
+    """
     if new.sent_twice:
         return (
             f"the collective at {new.sent_twice} sends in full what the algorithm "
@@ -73,6 +77,12 @@ def in_program(new: Program) -> str:
             "all workers compute the same gradient, so the exchange saves nothing. "
             "Give each worker its own part of the batch, with in_specs or batch_axes, "
             "and let no pmean precede the algorithm."
+        )
+    if new.differs_only_by_noise and not divided <= new.cuts.keys():
+        return (
+            "each worker gets the whole batch, and only its noise is its own, so the "
+            "exchange saves nothing. Give each worker its own part of the batch, with "
+            "in_specs or batch_axes."
         )
     if new.is_misplaced:
         return (
@@ -95,7 +105,7 @@ def of_idle_check(plain: Program, new: Program) -> str:
     )
 
 
-def of_own_model(k: Path, new: Program) -> str:
+def of_own_model(k: Path, found: Comparison, new: Program) -> str:
     """Say why a parameter differs between the workers."""
     if new.is_known and not new.placements:
         cause = (
@@ -105,8 +115,11 @@ def of_own_model(k: Path, new: Program) -> str:
     elif new.exchanges_models:
         cause = (
             "this step does not exchange it. Let the algorithm cover all trained "
-            f"arrays (params= in local_training), and use {_EVERY_STEP} for this check."
+            "arrays (params= in local_training)"
         )
+        others = found.matching.parameters.difference(found.apart)
+        is_every_step = new.is_exact and any(map(found.has_moved, others))
+        cause += "." if is_every_step else f", and use {_EVERY_STEP} for this check."
     else:
         cause = (
             "each worker trains it alone. Check that the algorithm gets all gradients "
@@ -134,6 +147,36 @@ def of_summed_gradient(plain: Program) -> str:
     )
 
 
+def of_relaxation(new: Program) -> str:
+    """Name the algorithms that are not exact; or return ""."""
+    if not new.relaxations:
+        return ""
+    changed = f"are compressed, or otherwise changed, by {', '.join(new.relaxations)}"
+    if new.exchanges_models:
+        return f"the models {changed}. For the exact mean, use {_EVERY_STEP}."
+    return f"the gradients {changed}. For the exact mean, use {_EXACT_MEAN}."
+
+
+def of_unequal_weights(new: Program) -> str:
+    """Name the cause of a difference in a result that is a mean over the rows."""
+    return of_relaxation(new) or _UNEQUAL_WEIGHTS
+
+
+def on_own_rows(found: Comparison, plain: Program, new: Program) -> str:
+    """Name the cause of a difference that vanishes if all workers get the same rows.
+
+    That of a compressor may vanish, too: PowerSGD is exact for a few rows.
+    """
+    first = found.wrong[0]
+    if first == found.matching.loss:
+        return _NO_MEAN_OVER_ROWS + _of_late_loss(new)
+    if first in found.matching.metrics:
+        other = " Or it is not a mean over rows, such as a maximum."
+        return _READS_OWN_GRADIENT + other * (not plain.cuts)
+    other = " Or the gradients are compressed."
+    return of_relaxation(new) or _READS_OWN_GRADIENT + other * (not new.is_exact)
+
+
 def on_equal_rows(found: Comparison, plain: Program, new: Program, shards: int) -> str:
     """Name the cause of a difference that remains if all workers get the same rows."""
     first, loss = found.wrong[0], found.matching.loss
@@ -152,20 +195,16 @@ def on_equal_rows(found: Comparison, plain: Program, new: Program, shards: int) 
     if first == loss and has_factor(shards):
         return "it is summed over the workers. Return a mean over the worker's rows."
     if first == loss:
-        return _of_loss(new)
+        return _of_loss(new) + _of_late_loss(new)
     if first in found.matching.metrics:
-        return "the steps compute it in different ways, or from compressed values."
-    if count := plain.averages_a_sum:
-        return (
-            f"{of_summed_gradient(plain)}. The edit gives the mean, so multiply SGD's "
-            f"learning rate by {count}, and divide a limit for clipping by {count}."
-        )
-    if has_factor(shards):
-        return (
-            "the gradients are wrong: they are summed over the workers, and not "
-            "averaged. Remove the psum, or the factor."
-        )
-    return _of_gradients(new)
+        other = ", or from compressed values" * (not new.is_exact)
+        return f"the steps compute it in different ways{other}."
+    return (
+        _of_old_state(found, new)
+        or _of_sum(found, plain, new, shards)
+        or of_relaxation(new)
+        or _of_gradients(new)
+    )
 
 
 def _of_loss(new: Program) -> str:
@@ -180,24 +219,68 @@ def _of_loss(new: Program) -> str:
     )
 
 
+def _of_late_loss(new: Program) -> str:
+    cause = of_relaxation(new)
+    return cause and f" Or the loss follows the update, and {cause}"
+
+
+def _of_old_state(found: Comparison, new: Program) -> str:
+    """Name an array that only the plain step changes; or return ""."""
+    parameters = found.matching.parameters
+    # A compressor may send no entry of a parameter, whose moments then stay, too.
+    is_certain = new.is_exact or (parameters and parameters.isdisjoint(found.wrong))
+    k = next(filter(found.is_kept, found.wrong), None)
+    if k is None or not is_certain:
+        return ""
+    return (
+        f"the new step returns {keystr(k)} unchanged. Return the new state, also that "
+        "of the optimizer."
+    )
+
+
+def _of_sum(found: Comparison, plain: Program, new: Program, shards: int) -> str:
+    """Name a sum instead of a mean, if the numbers show its factor; or return ""."""
+    if (count := plain.averages_a_sum) and found.has_factor(1 / count):
+        return (
+            f"{of_summed_gradient(plain)}. The edit gives the mean, so multiply SGD's "
+            f"learning rate by {count}, and divide a limit for clipping by {count}."
+        )
+    if shards > 1 and found.has_factor(shards):
+        return (
+            "the gradients are wrong: they are summed over the workers, and not "
+            "averaged. Remove the psum, or the factor."
+        )
+    is_averaged = not (new.local_workers or new.gathers_in_loss)
+    if shards > 1 and is_averaged and found.has_factor(1 / shards):
+        return (
+            "the plain step sums the gradients over the workers, as psum does, and the "
+            "algorithm takes a mean; or the new step divides once too often. Multiply "
+            f"the new step's gradients by {shards}."
+        )
+    return ""
+
+
 def _of_gradients(new: Program) -> str:
     if new.local_workers:
-        return (
-            "the step depends on the number of its rows, or the exchange is not exact. "
-            f"For this check, wrap the plain step itself with {_EVERY_STEP}."
+        cause = "the step depends on the number of its rows, or is not the plain step."
+    elif new.gathers_in_loss:
+        cause = (
+            "the gradients are wrong. If the loss gathers sharded weights, the "
+            "algorithm averages different shards. Write the step with jit and "
+            "shardings instead, and pass exchange=."
         )
-    if new.gathers_in_loss:
-        return (
-            "the gradients are wrong, or they are compressed. If the loss gathers "
-            "sharded weights, the algorithm averages different shards. Write the step "
-            "with jit and shardings instead, and pass exchange=."
+    elif new.is_exact:
+        cause = (
+            "the algorithm is exact, so the gradients are wrong, or the optimizers "
+            "differ. Look for a sum instead of a mean, a cast, or another learning "
+            "rate."
         )
-    if new.exchanges_models:
+    else:
         return (
-            "the gradients are wrong, or the exchange is not exact. For this check, "
-            f"use {_EVERY_STEP}."
+            "the gradients are wrong, or they are compressed. If they are, check with "
+            f"{_EXACT_MEAN}."
         )
-    return (
-        "the gradients are wrong, or they are compressed. For the exact mean, use "
-        "gradient_allreduce(axis_name=...), also as exchange=."
-    )
+    if new.is_exact:
+        return cause
+    exact = _EVERY_STEP if new.exchanges_models else _EXACT_MEAN
+    return f"{cause} If the exchange is not exact, check with {exact}."

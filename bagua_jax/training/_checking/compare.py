@@ -76,7 +76,9 @@ def compare(
 
         If the steps differ, it names the cause, such as different initial values, a sum
         instead of a mean, a parameter that is not exchanged, a line that reads one
-        worker's gradient, or a ``pmean`` that sends the gradients again.
+        worker's gradient, a ``pmean`` that sends the gradients again, or compression.
+        Before an exchange of models, a result that is only logged may differ if each
+        worker computes it from its own rows; "equal" then names it.
 
         It is undecided if even a right edit differs: workers rightly have their own
         noise and batch statistics, and before an exchange of models their own Adam and

@@ -1,5 +1,6 @@
 """Find the results in which two steps differ by more than rounding."""
 
+import copy
 import dataclasses
 import functools
 import math
@@ -94,6 +95,14 @@ class Comparison:
         """Compare other forms of the same steps."""
         return Comparison((plain, new), self.matching, self.rules)
 
+    def without(self, paths: Collection[Path]) -> "Comparison":
+        """Return the comparison of the other results."""
+        wrong = [k for k in self.wrong if k not in paths]
+        rest = copy.copy(self)
+        rest.new = {k: x for k, x in self.new.items() if k not in paths}
+        rest.wrong = wrong
+        return rest
+
     @property
     def arrays(self) -> list[Path]:
         """The results of both steps, except for the metrics."""
@@ -128,6 +137,23 @@ class Comparison:
     def has_moved(self, k: Path) -> bool:
         """Return whether the plain step changes an array by more than its spacing."""
         return self._exact[k].is_decisive
+
+    def is_kept(self, k: Path) -> bool:
+        """Return whether the new step returns an array of the state as it got it."""
+        starts = () if k in self.matching.logs else self.start.values()
+        return any(np.array_equal(self.new[k], x) for x in starts)
+
+    def has_factor(self, factor: float) -> bool:
+        """Return whether the gradients seem to be this multiple of the plain ones.
+
+        The first array that differs shows that, or one with the shape of a parameter,
+        such as Adam's first moment.
+        """
+        wrong = [k for k in self.wrong if k not in self.matching.metrics]
+        shapes = {self.plain[k].shape for k in self.matching.parameters}
+        telling = wrong[:1] + [k for k in wrong[1:] if self.plain[k].shape in shapes]
+        factors = [self.limits[k].factor(self.moved[k]) or 0 for k in telling]
+        return bool(np.isclose(factors, factor, max(self.rules.rtol, 0.02)).any())
 
     def error(self, paths: Collection[Path]) -> float:
         """Return the relative error of the change of some arrays, taken together."""

@@ -11,6 +11,8 @@ from typing import Any
 from bagua_jax.training._checking.arrays import Path
 from bagua_jax.training._checking.rows import Cut
 
+_EXACT = {"gradient_allreduce", "local_sgd"}  # the algorithms that we advise
+
 
 @dataclasses.dataclass
 class Program:
@@ -23,6 +25,8 @@ class Program:
             on the devices of this process alone.
         parameters: the paths of the arrays in the state that gradients are added to.
         placements: those of the algorithms in it, such as ``"weight"``.
+        algorithms: their names.
+        has_compressor: whether ``exchange=`` sends something without an algorithm.
         cuts: how the workers divide arrays of each shape.
         draws: the primitives that draw random numbers outside of the algorithms.
         has_own_noise: whether a worker draws other numbers than the others.
@@ -30,9 +34,11 @@ class Program:
         draws_in_loop: whether it draws in a ``while``, which constants may never end.
         sent_twice: the line of a collective that sends what the algorithm sends, too.
         has_one_gradient: whether the algorithm gets the same values on all workers.
+        differs_only_by_noise: whether it would, if they drew the same random numbers.
         reads_own_gradient: an operation that clips or checks a worker's own gradient.
         is_misplaced: whether a chain changes the result of an exchange of models.
         averages_a_sum: if it averages gradients that JAX has summed, over how many.
+            Their sum may still be the mean, if the loss divides by that number.
         gathers_in_loss: whether the loss gathers what the algorithm's workers hold.
         built_in: the lines of a local step that use the size of the global batch.
     """
@@ -42,6 +48,8 @@ class Program:
     is_per_process: bool = False
     parameters: set[Path] = dataclasses.field(default_factory=set)
     placements: set[str] = dataclasses.field(default_factory=set)
+    algorithms: set[str] = dataclasses.field(default_factory=set)
+    has_compressor: bool = False
     cuts: dict[tuple[int, ...], Cut] = dataclasses.field(default_factory=dict)
     draws: set[Any] = dataclasses.field(default_factory=set)
     has_own_noise: bool = False
@@ -49,6 +57,7 @@ class Program:
     draws_in_loop: bool = False
     sent_twice: str = ""
     has_one_gradient: bool = False
+    differs_only_by_noise: bool = False
     reads_own_gradient: str = ""
     is_misplaced: bool = False
     averages_a_sum: int = 0
@@ -59,3 +68,13 @@ class Program:
     def exchanges_models(self) -> bool:
         """Whether each worker takes its own step, and then exchanges its model."""
         return not self.placements.isdisjoint({"weight", "local optimizer"})
+
+    @property
+    def relaxations(self) -> list[str]:
+        """The names of its algorithms, except for the exact ones."""
+        return sorted(self.algorithms - _EXACT)
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether it is known to exchange only exact means."""
+        return bool(self.algorithms) and not (self.relaxations or self.has_compressor)

@@ -14,6 +14,7 @@ from bagua_jax._internal.in_optax import MISPLACED, PLACEMENTS
 from bagua_jax._internal.jaxprs import collectives, forms, kinds
 from bagua_jax.training._checking.facts import Program
 from bagua_jax.training._checking.rows import Cut
+from bagua_jax.training._exchange import codecs
 from bagua_jax.training._exchange.sums import is_inexact
 from bagua_jax.training._local.analysis import marks
 from bagua_jax.training._local.arrays import placing
@@ -22,15 +23,27 @@ _LARGE = 0.1  # smallest share of the algorithm's elements that counts as sent t
 # Every norm, limit or check of a gradient has one of these, and no sum or scaling.
 _MEASURES = kinds.COMPARISONS | {"abs", "clamp", "is_finite", "max", "min", "sqrt"}
 _PACKAGE = str(pathlib.Path(__file__).parents[2]) + os.sep
+_SCOPE = re.compile(r"[\w.]+")
 _BLOCKS = "the blocks of an array outside of shard_map"  # stands for all axes
 
 
 def follow(closed: Any, are_copies: Sequence[bool], program: Program) -> None:
     """Fill in a program's facts; ``are_copies`` tells the inputs with equal rows."""
     inputs = [_EQUAL if yes else _ANY for yes in are_copies]
-    reader = _Reader(program)
-    reader.run(jaxprs.without_dead_code(closed), inputs, _Place())
-    reader.conclude()
+    body = jaxprs.without_dead_code(closed)
+    program.algorithms = algorithms_in(body.jaxpr)
+    _Reader(program).read(body, inputs)
+    if program.has_own_noise:
+        quiet = Program()
+        _Reader(quiet, ignores_noise=True).read(body, inputs)
+        program.differs_only_by_noise = quiet.has_one_gradient
+
+
+def algorithms_in(jaxpr: Any) -> set[str]:
+    """Return the names of the algorithms that a jaxpr runs."""
+    stacks = {str(eqn.source_info.name_stack) for eqn in forms.all_equations(jaxpr)}
+    scopes = {name for stack in stacks for name in _SCOPE.findall(stack)}
+    return {name.partition(".")[2] for name in scopes & PLACEMENTS.keys()}
 
 
 class _Sender(NamedTuple):
@@ -68,6 +81,7 @@ class _Place(NamedTuple):
     axes: dict[str, int] = {}  # the mapped axes that have several devices
     is_mapped: bool = False
     in_algorithm: bool = False
+    in_exchange: bool = False  # that of `exchange=`
     in_gradient: bool = False
     in_backward: bool = False
     in_loop: bool = False
@@ -96,13 +110,19 @@ class _Message(NamedTuple):
 class _Reader:
     """Follows marks through a jaxpr, and fills in a :class:`Program`."""
 
-    def __init__(self, program: Program):
+    def __init__(self, program: Program, ignores_noise: bool = False):
         self._program = program
+        self._ignores_noise = ignores_noise
         # A loop is read several times, and its last reading counts.
         self._messages: dict[tuple[int, int], _Message] = {}
         self._is_own_draw: dict[int, bool] = {}
         self._given: set[str] = set()  # axes along which the algorithm's floats differ
         self._scattered: set[str] = set()  # axes along which gradients become shards
+
+    def read(self, body: forms.Body, inputs: Sequence[_Mark]) -> None:
+        """Note the facts of a whole step."""
+        self.run(body, inputs, _Place())
+        self._conclude()
 
     def run(self, body: forms.Body, inputs: Sequence[_Mark], place: _Place) -> list:
         constant = _EQUAL if place.is_mapped else _ANY
@@ -114,7 +134,7 @@ class _Reader:
             lambda _: constant,
         )
 
-    def conclude(self) -> None:
+    def _conclude(self) -> None:
         """Note the facts that need all equations."""
         program, messages = self._program, self._messages.values()
         program.has_own_noise = any(self._is_own_draw.values())
@@ -137,13 +157,14 @@ class _Reader:
 
     def _enter(self, eqn: Any, place: _Place) -> _Place:
         scopes = str(eqn.source_info.name_stack)
-        names = re.findall(r"[\w.]+", scopes)
+        names = _SCOPE.findall(scopes)
         placements = {PLACEMENTS[name] for name in names if name in PLACEMENTS}
         self._program.is_misplaced |= MISPLACED in names
         if placements and not place.in_algorithm:
             self._program.placements |= placements
             place = place._replace(in_algorithm=True)
         return place._replace(
+            in_exchange=place.in_exchange or codecs.SCOPE in names,
             in_gradient=place.in_gradient or "jvp(" in scopes,
             in_backward=place.in_backward or "transpose(" in scopes,
         )
@@ -176,6 +197,8 @@ class _Reader:
             self._program.draws_in_loop |= place.in_loop
             if place.axes:
                 self._is_own_draw[id(eqn)] = bool(found[0].differs)
+                if self._ignores_noise:
+                    return [_EQUAL] * len(eqn.outvars)
         if not place.is_mapped:
             return [_ANY] * len(eqn.outvars)
         if place.in_algorithm:  # only differences between its inputs are of interest
@@ -238,6 +261,7 @@ class _Reader:
         is_for_all &= not eqn.params.get("axis_index_groups")
         if place.in_backward and kind == "loss" and name == "reduce_scatter":
             self._scattered |= axes
+        self._program.has_compressor |= place.in_exchange and not place.in_algorithm
         self._note_readers(eqn.invars, found)
         outputs = []
         for k, (x, mark) in enumerate(zip(eqn.invars, found, strict=True)):

@@ -107,6 +107,7 @@ class Matching:
         pairs: the path in the new results, for each result that both steps have.
         metrics: the numbers among them that are not a part of the state, the loss
             first.
+        logs: the results that are known to be neither the loss nor a part of the state.
         parameters: the results that are known to be trained parameters.
         unmatched: the arrays that only the plain step has.
         stacked: the results that have a device axis in the plain step.
@@ -116,6 +117,7 @@ class Matching:
 
     pairs: dict[Path, Path]
     metrics: list[Path]
+    logs: set[Path]
     parameters: set[Path]
     unmatched: list[Path]
     stacked: set[Path]
@@ -154,9 +156,12 @@ class Matching:
             )
         metrics = [k for k in scalars if k not in carried] or scalars[-1:]
         metrics.sort(key=lambda k: "loss" not in keystr(names(k)[-1:]).lower())
+        has_state = any(all((*place, *k) in ours for k in own) for place in places)
+        logs = pairs.keys() - carried if own and has_state else set(metrics)
         return cls(
             pairs=pairs,
             metrics=metrics,
+            logs=logs - {metrics[0]},
             parameters={(*state_at, *k) for k in parameters} & ours.keys(),
             unmatched=[k for k in ours if k not in pairs],
             stacked=stacked,

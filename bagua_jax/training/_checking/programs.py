@@ -29,10 +29,12 @@ def _of_local_step(call: Call) -> Program:
         is_known=True,
         local_workers=count,
         placements={"weight"},
+        algorithms=steps.attempt(lambda: flows.algorithms_in(call.jaxpr())) or set(),
         cuts=cuts,
         has_own_noise=bool(draws["own"]),
         has_same_noise=bool(draws["equal"]),
         has_one_gradient=count > 1 and not cuts and not draws["own"],
+        differs_only_by_noise=count > 1 and not cuts,
         built_in=call.built_in,
     )
 

@@ -28,6 +28,10 @@ class Call(NamedTuple):
         """Lower the step."""
         return self.step.lower(self.state, *self.inputs, **self.named)
 
+    def jaxpr(self) -> Any:
+        """Trace the step."""
+        return self.step.trace(self.state, *self.inputs, **self.named).jaxpr.jaxpr
+
     def divided(self) -> list[batches.Input]:
         """Say for each input how the workers divide it."""
         form, types = split_inputs(self.inputs, self.named)[1]

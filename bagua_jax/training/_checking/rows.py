@@ -93,6 +93,26 @@ class Rows(NamedTuple):
         inputs = arrays.changed(step.inputs, of_input)
         return dataclasses.replace(step, state=state, inputs=inputs)
 
+    def alone(self, step: Step) -> Step:
+        """Return a step whose inputs are only their first shard."""
+
+        def first(x: Any) -> Any:
+            if (cut := self.cuts.get(getattr(x, "shape", ()))) is None:
+                return x
+            rows = slice(x.shape[cut.dimension] // cut.shards)
+            return x[*[slice(None)] * cut.dimension, rows]
+
+        return dataclasses.replace(step, inputs=arrays.changed(step.inputs, first))
+
+
+def divided(step: Step, cuts: Mapping[tuple[int, ...], Cut]) -> set[tuple[int, ...]]:
+    """Return the shapes of the inputs that a step cuts, or that are sharded."""
+    return {
+        x.shape
+        for x in _arrays(step.inputs)
+        if x.shape in cuts or not getattr(x, "is_fully_replicated", True)
+    }
+
 
 def _arrays(tree: Any) -> list:
     return [x for x in arrays.leaves(tree).values() if _is_array(x) and x.ndim]

@@ -12,10 +12,11 @@ import numpy as np
 from jax.tree_util import keystr
 
 from bagua_jax.training._checking import causes, noise, steps, wording
-from bagua_jax.training._checking.arrays import Path
+from bagua_jax.training._checking.arrays import Path, finite
 from bagua_jax.training._checking.comparison import Comparison
+from bagua_jax.training._checking.differences import Tolerance
 from bagua_jax.training._checking.facts import Program
-from bagua_jax.training._checking.rows import Rows
+from bagua_jax.training._checking.rows import Rows, divided
 
 _MOST_CALLS = 128  # until a parameter moves: two updates of 64 micro-batches
 _ADAM_ERROR = 0.01  # of its update, if the gradients are scaled and its epsilon is not
@@ -57,7 +58,8 @@ class Judge:
         """Return the first line of the report."""
         if text := wording.not_finite(found):
             return text
-        if cause := causes.in_program(self.new) or self._hidden_by_mean(found):
+        shapes = divided(found.steps[0], self.plain.cuts)
+        if cause := causes.in_program(self.new, shapes) or self._hidden_by_mean(found):
             return f"different: {cause}"
         if not found.wrong:
             cause = causes.of_idle_check(self.plain, self.new)
@@ -81,7 +83,7 @@ class Judge:
         """Name an array that differs between the workers, and should not."""
         matching = found.matching
         for k in filter(matching.parameters.__contains__, found.apart):
-            return causes.of_own_model(k, self.new)
+            return causes.of_own_model(k, found, self.new)
         with_rows = matching.stacked | matching.workers.keys()
         for k in found.apart:
             if k not in with_rows and (self.new.exchanges_models or not found.wrong):
@@ -92,17 +94,16 @@ class Judge:
         suspects = [k for k in found.apart if k in with_rows]
         if (k := _read_by_next_loss(found, suspects)) is None:
             return ""
-        cause = causes.of_own_model(k, self.new)
+        cause = causes.of_own_model(k, found, self.new)
         return f"the loss of a second step shows that {cause}"
 
     def _differs_only_in_moments(self, found: Comparison) -> bool:
         """Return whether the plain gradient is n times the mean, without any effect."""
         count, parameters = self.plain.averages_a_sum, found.matching.parameters
-        factors = [found.limits[k].factor(found.moved[k]) or 0 for k in found.wrong]
         return (
             count > 0
             and found.matching.loss not in found.wrong
-            and bool(np.isclose(factors, 1 / count, rtol=0.02).any())
+            and found.has_factor(1 / count)
             and any(map(found.has_moved, parameters))
             and found.error(parameters) < _ADAM_ERROR
         )
@@ -117,7 +118,8 @@ class Judge:
                 return wording.expected(found, causes.OWN_NOISE)
             return self._explain(found, found)
         if loss not in found.wrong:
-            if quiet.wrong or not may_be_noise:
+            only_in_logs = found.matching.logs.issuperset(found.wrong)
+            if quiet.wrong or only_in_logs or not may_be_noise:
                 return self._explain(found, quiet)
             # Without noise, a gradient may also be too small to be clipped.
             return wording.expected(found, causes.OWN_NOISE_OR_CLIPPING)
@@ -125,9 +127,11 @@ class Judge:
             return wording.mistake(found, causes.of_other_noise(new))
         if not quiet.wrong or self._differs_only_in_moments(quiet):
             return wording.expected(found, causes.OWN_NOISE)
+        if (text := self._explain(quiet, quiet)).startswith("equal"):  # but for logs
+            return wording.expected(found, causes.OWN_NOISE)
         return (
-            f"{self._explain(quiet, quiet)} Noise, such as dropout, differs too, and "
-            "was off for these numbers."
+            f"{text} Noise, such as dropout, differs too, and was off for these "
+            "numbers."
         )
 
     def _without_noise(self, found: Comparison) -> Comparison | None:
@@ -149,10 +153,8 @@ class Judge:
         first = found.wrong[0]
         if not alike.is_finite or first in alike.wrong:
             return wording.mistake(found, self._fault(found))
-        if first == found.matching.loss:
-            return wording.mistake(found, causes.NO_MEAN_OVER_ROWS)
-        text = wording.mistake(found, causes.READS_OWN_GRADIENT)
-        if self.new.is_known:
+        text = wording.mistake(found, causes.on_own_rows(found, self.plain, self.new))
+        if self.new.is_known or first == found.matching.loss:
             return text
         return f"{text} Before an exchange of models that is right. {causes.USE_SGD}"
 
@@ -169,6 +171,8 @@ class Judge:
             reason = causes.OWN_OPTIMIZER
         if not alike.is_finite or self._differs_only_in_moments(alike):
             return wording.expected(found, reason)
+        own_logs = self._logs_of_own_rows(alike)
+        alike = alike.without(own_logs)
         if alike.wrong and alike.apart and not self.new.is_known:
             return wording.expected(found, causes.OWN_NOISE)
         if alike.wrong:
@@ -176,16 +180,39 @@ class Judge:
                 "different: with the same rows on all workers, "
                 f"{wording.difference(alike)}: {self._fault(alike)}"
             )
-        if (k := self._linear_and_wrong(quiet)) is not None:
-            return wording.mistake(quiet, causes.UNEQUAL_WEIGHTS, k)
-        if set(found.wrong) <= set(matching.metrics[1:]):
-            return (
-                f"{wording.agreement(found)} The result {keystr(found.wrong[0])} "
-                "differs, because each worker computes it from its own rows."
-            )
+        if (k := self._linear_and_wrong(quiet.without(own_logs))) is not None:
+            return wording.mistake(quiet, causes.of_unequal_weights(self.new), k)
+        if matching.logs.issuperset(found.wrong):
+            return wording.agreement_but_for_logs(found)
         if matching.parameters and matching.parameters.isdisjoint(found.wrong):
             reason = causes.OWN_STATISTICS
+        is_unfounded = reason == causes.OWN_CLIPPING and not self.new.reads_own_gradient
+        if is_unfounded and self.new.relaxations:
+            return wording.mistake(found, causes.of_relaxation(self.new))
         return wording.expected(found, reason)
+
+    def _logs_of_own_rows(self, alike: Comparison) -> list[Path]:
+        """Find the logs that differ on equal rows only because a worker has fewer.
+
+        A worker then logs what the plain step logs for that worker's rows alone, such
+        as a confusion matrix.
+        """
+        logs = [k for k in alike.wrong if k in alike.matching.logs]
+        if not logs or self.new.built_in:
+            return []
+        alone = None
+        if not self.plain.cuts:  # otherwise it would divide these rows again
+            alone = steps.attempt(lambda: self.rows.alone(alike.steps[0]).run())
+        if alone is None:
+            return logs if self.new.local_workers else []
+
+        def is_own(k: Path) -> bool:
+            own, new = alone.values[k].value, alike.new[k]
+            limit = Tolerance.of(own, finite(own), alike.rules.rtol, 0)
+            limit = limit._replace(noise=alike.limits[k].noise)
+            return own.shape == new.shape and limit.allows(finite(new))
+
+        return [*filter(is_own, logs)]
 
     def _linear_and_wrong(self, quiet: Comparison) -> Path | None:
         """Find a difference in a result that is the mean of its values on all shards.

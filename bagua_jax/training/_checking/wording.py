@@ -94,6 +94,16 @@ def agreement(found: Comparison) -> str:
     return text
 
 
+def agreement_but_for_logs(found: Comparison) -> str:
+    """Say that the steps are equal, although results that are only logged differ."""
+    names = ", ".join(map(keystr, found.wrong))
+    if found.wrong[1:]:
+        remark = f"The results {names} differ, because each worker computes them"
+    else:
+        remark = f"The result {names} differs, because each worker computes it"
+    return f"{agreement(found.without(found.wrong))} {remark} from its own rows."
+
+
 def _doubt(found: Comparison, decisive: list[Path]) -> str:
     """Say why equal results do not show that the edit is right; or return ""."""
     parameters, unmatched = found.matching.parameters, found.matching.unmatched

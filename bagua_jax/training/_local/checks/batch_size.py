@@ -45,12 +45,15 @@ class _Case(NamedTuple):
 def warn_if_built_in(
     jaxpr: Any, inputs: list[Input], trace_whole: Callable[[], Any]
 ) -> list[str]:
-    """Warn if a step uses the size of the global batch as a constant; list the uses.
+    """Warn if a step uses the size of the global batch as a constant.
 
     Args:
         jaxpr: the step, traced with one worker's rows.
         inputs: the step's inputs.
         trace_whole: from :func:`.tracing.with_all_rows`; called only on a suspicion.
+
+    Returns:
+        The uses that reach a result of the step.
     """
     sizes = set()  # of rows, and of tokens
     for x in [x for x in inputs if x.cut and x.own.shape != x.whole.shape]:
@@ -63,14 +66,15 @@ def warn_if_built_in(
         return []
     whole = _uses(trace_whole(), sizes)
     built_in = [use for use in suspects if whole.get(use, own[use]) != own[use]]
-    found = [f"{use.line} {use.verb} {use.constant}" for use in built_in]
-    for use in found:
+    found = {use: f"{use.line} {use.verb} {use.constant}" for use in built_in}
+    for text in found.values():
         warning.warn(
-            f"local_training: {use}, a constant that fits the global batch, but each "
+            f"local_training: {text}, a constant that fits the global batch, but each "
             "worker runs the step on its own rows. Set the batch size in the step to "
             "that of one worker, or read it from the batch's shape."
         )
-    return found
+    used = _uses(jaxprs.without_dead_code(jaxpr), sizes) if found else {}
+    return [text for use, text in found.items() if use in used]
 
 
 def _is_suspect(use: _Use, cases: set[_Case]) -> bool:

@@ -75,7 +75,8 @@ def worker_of(case: str) -> str:
     """Return the module whose processes run a case."""
     if case in ours.CASES:
         return "gpt2.background" if is_background(case) else "gpt2.ours"
-    return "gpt2.streaming" if case == "torchft" else "gpt2.theirs"
+    own_ports = {"torchft": "gpt2.streaming", report.HOOK: "gpt2.hook"}
+    return own_ports.get(case, "gpt2.theirs")
 
 
 def cases_of(pair: Pair) -> tuple[str, ...]:

@@ -42,10 +42,12 @@ from bagua_jax import buckets, primitives
 from bagua_jax._internal import checks, link_notes, precision
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.contexts import TraceContext
+from bagua_jax._internal.workarounds.fusion import keep_bitcast
 from bagua_jax._internal.worker_weights import is_one
 from bagua_jax._storage import Storage
 from bagua_jax.aggregators import Aggregator, Rows
 from bagua_jax.compressors import Compressor, compatibility, identity
+from bagua_jax.compressors._decoders import is_cast
 from bagua_jax.compressors._sparse import Scatter, residual
 from bagua_jax.compressors.compatibility import Plan, is_stateful
 from bagua_jax.compressors.compatibility import choose_plan as choose_plan
@@ -294,6 +296,8 @@ class _Exchange:
             corrected = corrected + error
         payload, codec = encoded(self.compressor, key, corrected, codec)
         if error is not None:
+            if is_cast(self.compressor):
+                payload = keep_bitcast(payload)
             error = residual(self.compressor, corrected, payload)
         return payload, error, codec
 

@@ -63,6 +63,7 @@ def mean(make: Callable[..., Any], *args, **options) -> Callable[[], Program]:
 
 
 HINTS = {
+    "averaging:keep_bitcast": mean(C.cast, "bfloat16"),
     "buckets:materialize": of("decentralized", SMALL, True),
     "buckets:hide_constants": of("bytegrad", SMALL),
     "buckets:delay_until": of("bytegrad", LARGE * 2),

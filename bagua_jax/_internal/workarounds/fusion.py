@@ -31,6 +31,7 @@ __all__ = [
     "hide_constants",
     "in_place",
     "keep_apart",
+    "keep_bitcast",
     "materialize",
     "no_fuse",
     "unordered_buckets",
@@ -112,6 +113,17 @@ def keep_apart(x: Any) -> Any:
     """
     return lax.platform_dependent(
         x, cpu=lambda x: x, default=lambda x: jax.tree.map(lax.optimization_barrier, x)
+    )
+
+
+@traced_once
+def keep_bitcast(bits: jax.Array) -> jax.Array:
+    """Store the bits of a float, although a reader turns them back; on CPU only.
+
+    Otherwise XLA stores the floats for that reader, and copies them for all others.
+    """
+    return lax.platform_dependent(
+        bits, cpu=lax.optimization_barrier, default=lambda bits: bits
     )
 
 

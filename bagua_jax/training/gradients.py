@@ -89,8 +89,9 @@ def value_and_grad(
             parameters, and sends the layers of a ``lax.scan`` one by one.
         state: the result of :func:`bagua_jax.exchange_state`, if the algorithm keeps
             state. If its values are arrays, the new state is a third result. If they
-            are ``jax.Ref`` or ``nnx.Variable``, they are updated in place. After a
-            gradient that is not finite, the state is the old one.
+            are ``jax.Ref`` or ``nnx.Variable``, they are updated in place. If a sum
+            over the rows is not finite, the state is the old one. A NaN from a term
+            without rows, such as a regularizer, lets it advance, and it stays finite.
         batch_spec: the ``PartitionSpec`` of the batch, or a prefix tree of specs for
             ``batch``. The default is ``workers.spec``: rows come first.
         shardings: the shardings or specs of the differentiated parameters, as a tree or

@@ -1,4 +1,4 @@
-"""Decide whether gradients that are sent and then discarded deserve a warning."""
+"""Decide whether arrays that are sent or stored in vain deserve a warning."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -10,7 +10,7 @@ _FEW_BYTES = 1024
 
 
 class Leaf(NamedTuple):
-    """The name and the bytes of a gradient."""
+    """The name and the bytes of an array."""
 
     name: str
     size: int
@@ -21,8 +21,10 @@ class Leaf(NamedTuple):
         return cls(name, jnp.size(x) * jnp.result_type(x).itemsize)
 
 
-def describe(unused: Sequence[Leaf], used: Sequence[Leaf]) -> str:
-    """List the largest unused gradients; return "" if they cost little.
+def describe(
+    unused: Sequence[Leaf], used: Sequence[Leaf], where: str = "before compression"
+) -> str:
+    """List the largest unused arrays; return "" if they cost little.
 
     >>> describe([Leaf("w", 8000)], [Leaf("a", 500)])
     'w; 8,000 of 8,500 bytes before compression'
@@ -34,4 +36,4 @@ def describe(unused: Sequence[Leaf], used: Sequence[Leaf]) -> str:
     names = [leaf.name for leaf in sorted(unused, key=lambda leaf: -leaf.size)[:3]]
     names += [f"{len(unused) - 3} more"] * (len(unused) > 3)
     total = wasted + needed
-    return f"{', '.join(names)}; {wasted:,} of {total:,} bytes before compression"
+    return f"{', '.join(names)}; {wasted:,} of {total:,} bytes {where}"

@@ -2,14 +2,17 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from bagua_jax._internal import plain_means, warning
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.compressors import Compressor
+from bagua_jax.training._exchange import idle_state
 from bagua_jax.training._exchange.crossings import GRADIENTS, Crossings, Traffic
+from bagua_jax.training._exchange.dimensions import shape_of
 from bagua_jax.training._exchange.grid import Grid, Layout
 from bagua_jax.training._exchange.values import Gradient, Terms, Value, union
 
@@ -103,12 +106,12 @@ def choose(
     names: Sequence[str],
     layouts: Sequence[Layout],
     price: Price,
+    state: Any,
     caller: str,
     takes_complex: bool,
 ) -> list[int]:
     """Return the indices of the gradients to exchange, and warn about the others."""
     leaves, crossings = found.leaves, found.crossings
-    _require_sum(grid, crossings, caller)
     # A sum that XLA must run anyway, such as one in a batch norm, is not sent again.
     needed = union([found.needs, *((v.terms or v).needs for v in leaves)])
     terms, left, shared, refused = {}, [], [], []
@@ -126,6 +129,8 @@ def choose(
             shared.append(i)
         elif v.is_data:
             left.append(i)
+    idle = set(range(len(leaves))) - {*terms, *left, *shared, *refused}
+    idle_state.warn_if_large(state, names, idle, caller)
     chosen = worthwhile(terms, price, crossings)
     sizes = [jnp.asarray(v.x).nbytes for v in leaves]
     if not terms or sum(sizes[i] for i in shared) > max(sum(sizes) / 100, _NEGLIGIBLE):
@@ -154,15 +159,37 @@ def choose(
     return list(chosen)
 
 
-def _require_sum(grid: Grid, crossings: Crossings, caller: str) -> None:
-    if not crossings.has_sum and not crossings.unknown:
+def require_sum(grid: Grid, crossings: Crossings, jaxpr: Any, caller: str) -> None:
+    """Refuse a traced call that has no gradient to exchange, and explain why."""
+    if crossings.has_sum or crossings.unknown:
+        return
+    fact = f"no gradient is a sum over rows that {grid.n} workers can divide"
+    if shape := _indexed_input(jaxpr, grid.n):
         raise ValueError(
-            f"{caller}: no gradient is a sum over rows that {grid.n} workers can "
-            f"divide. The number of rows must be a multiple of {grid.n}. If it is, "
-            "name the arrays of the batch: batch=(x, y), with batch_spec= if the rows "
-            "are not their first axis. If the loss makes its own batch, give that a "
-            "sharding constraint."
+            f"{caller}: {fact}. The function takes parts of an array of the shape "
+            f"{shape} by their index, as in xs[i]. If these are micro-batches, say "
+            "that the rows are on the second axis: "
+            f"batch_spec=P(None, {grid.workers.axis_name!r}). Otherwise name the "
+            "arrays whose rows the workers divide: batch=(x, y)."
         )
+    raise ValueError(
+        f"{caller}: {fact}. The number of rows must be a multiple of {grid.n}. If it "
+        "is, name the arrays of the batch: batch=(x, y), with batch_spec= if the rows "
+        "are not their first axis. If the loss makes its own batch, give that a "
+        "sharding constraint."
+    )
+
+
+def _indexed_input(jaxpr: Any, n: int) -> tuple[int, ...] | None:
+    """Return the shape of an input that is read as ``xs[i]``, if n divides its rows."""
+    shapes = {s for s in map(shape_of, jaxpr.constvars) if s[1:] and s[1] % n == 0}
+    for eqn in forms.all_equations(jaxpr):
+        if eqn.primitive.name in kinds.SLICES | {"dynamic_slice"}:
+            whole = shape_of(eqn.invars[0])
+            part = shape_of(eqn.outvars[0])
+            if whole in shapes and part in (whole[1:], (1, *whole[1:])):
+                return whole
+    return None
 
 
 def _warn_of_rows(grid: Grid, crossings: Crossings, caller: str) -> bool:

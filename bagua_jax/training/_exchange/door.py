@@ -204,8 +204,9 @@ def _make(
             """Return the value's arrays, the gradients, and the terms to be added."""
             senders = codecs.Codecs(grid, price.codec, bool(for_weights))
             found, names = traced.run(senders), trees.names(arrays)
+            choosing.require_sum(grid, found.crossings, traced.closed.jaxpr, caller)
             at = choosing.choose(
-                grid, found, names, traced.layouts, price, caller, able is not None
+                grid, found, names, traced.layouts, price, state, caller, bool(able)
             )
             sums = _scatter(senders, found, at, traced.layouts) if price.codec else {}
             grads = [sums.get(i, jnp.asarray(v.x)) for i, v in enumerate(found.leaves)]

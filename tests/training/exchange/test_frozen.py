@@ -161,7 +161,32 @@ def test_an_algorithm_warns_and_the_cure_works(exchange):
     with pytest.warns(UserWarning, match=said) as seen:
         step.lower(single, *args)
     assert [x.filename for x in seen] == [__file__]
-    assert sent(step.lower(stopped(single), *args).compile()) < 0.3 * 6 * 2 * 96 * 8
+    kept = bagua_jax.exchange_state(exchange, workers, LAYER | {"w": None})
+    cured = step.lower(stopped(single), args[0], kept, args[2])
+    assert sent(cured.compile()) < 0.3 * 6 * 2 * 96 * 8
+
+
+@pytest.mark.parametrize("cell", [jnp.asarray, jax.new_ref], ids=["arrays", "refs"])
+def test_large_feedback_of_frozen_parameters_causes_a_warning(cell):
+    workers = Workers.simulate(2, "data")
+    exchange = bytegrad(axis_name="data", error_feedback="worker")
+    params = {"w": LAYER["w"], "lora": {"w": LAYER["a"], "b": LAYER["b"]}}
+
+    def trace(frozen, like):
+        def loss_fn(p, x):
+            p = {"w": p["w"], "a": p["lora"]["w"], "b": p["lora"]["b"]}
+            return single(p | {frozen: lax.stop_gradient(p[frozen])}, x)
+
+        kept = jax.tree.map(cell, bagua_jax.exchange_state(exchange, workers, like))
+        take = bagua_jax.grad(loss_fn, workers, exchange=exchange, state=kept)
+        jax.eval_shape(take, params, X)
+
+    said = "frozen ones: w; 36,864 of 43,008 bytes on each worker.*None in their place"
+    with pytest.warns(UserWarning, match=said) as seen:
+        trace("w", params)
+    assert [x.filename for x in seen] == [__file__]
+    trace("w", params | {"w": None})
+    trace("a", params)  # a small part of the state
 
 
 def test_there_is_no_warning_if_nothing_is_sent_in_vain():

@@ -9,10 +9,12 @@ step takes that move back if it
 
 A schedule-free optimizer pulls to a model that it trains, which loses little. A penalty
 on the distance from a snapshot reads only their difference, and computes no point.
+A snapshot that only bounds the parameter, as in clipping to a box or a ball around the
+first weights, takes nothing back: the mean of models in a convex set is in that set.
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -76,13 +78,26 @@ def in_step(
         sources = [k for k in read if types[k].size >= types[p].size]
         anchors = [k for k in read if types[k].shape == types[p].shape]
         anchors += [k for k in constants if k != p]
-        if not sources:
+        if not sources or any(_is_compared(step, p, k) for k in anchors):
             continue
-        if pulling := [k for k in anchors if reads >> k & 1 and _is_pulled(step, p, k)]:
+        added = _added(step, sources)
+        pulling = [
+            k for k in anchors if reads >> k & 1 and _is_pulled(step, p, k, added)
+        ]
+        if pulling:
             lost[p] = sorted(sources, key=lambda k: k not in pulling)
-        elif _is_rebuilt(step, p, anchors) or not _is_read(step, p, sources, trained):
+        elif _is_rebuilt(step, p, anchors) or not _is_read(step, p, trained, added):
             lost[p] = sources
     return lost
+
+
+def _is_compared(step: Step, p: int, k: int) -> bool:
+    """Return whether a constant bounds a parameter as in ``where(p > k, k, p)``."""
+    both = 1 << p | 1 << k
+    predicates = {~u for term in step.new[p] for u in term if u < 0}
+    return step.new[k] == step.old[k] and any(
+        step.sums.reads({frozenset([u]): 1}) & both == both for u in predicates
+    )
 
 
 def _is_rebuilt(step: Step, p: int, anchors: Sequence[int]) -> bool:
@@ -94,21 +109,27 @@ def _is_rebuilt(step: Step, p: int, anchors: Sequence[int]) -> bool:
     )
 
 
-def _is_read(step: Step, p: int, sources: Sequence[int], trained: int) -> bool:
+def _updated(step: Step, k: int) -> list[Sum]:
+    """Return the new values of a leaf, unless the step is skipped."""
+    return [x for x in outcomes(step.new[k]) if x != step.old[k]]
+
+
+def _added(step: Step, sources: Sequence[int]) -> set[int]:
+    """Return the unknowns that some leaves add to their own old values.
+
+    An L2 term brings the old weights into such a gradient. That does not keep them.
+    """
+    sums = step.sums
+    return {u for k in sources for x in _updated(step, k) for u in sums.added(x, k)}
+
+
+def _is_read(step: Step, p: int, trained: int, added: set[int]) -> bool:
     """Return whether any old parameter reaches a new one."""
-
-    def updated(k: int) -> list[Sum]:  # the new values, unless the step is skipped
-        return [x for x in outcomes(step.new[k]) if x != step.old[k]]
-
-    # An L2 term brings the old weights into the gradient, which a source adds to its
-    # own old value. That does not keep them.
-    added = {u for k in sources for x in updated(k) for u in step.sums.added(x, k)}
-    return any(
-        step.sums.reaches(trained, x, added) for x in updated(p) or [step.old[p]]
-    )
+    new = _updated(step, p) or [step.old[p]]
+    return any(step.sums.reaches(trained, x, added) for x in new)
 
 
-def _is_pulled(step: Step, p: int, k: int) -> bool:
+def _is_pulled(step: Step, p: int, k: int, added: set[int]) -> bool:
     """Return whether the move of a parameter has a term ``point - parameter``."""
     sums, types, old, new = step
     # A scalar that stays as it is may be a learning rate.
@@ -117,15 +138,22 @@ def _is_pulled(step: Step, p: int, k: int) -> bool:
     parameter = frozenset([p])
     snapshot = frozenset([k])
 
+    def follows(x: Sum) -> bool:
+        return sums.reaches(1 << p, x, added)
+
+    def is_bounded(x: Sum) -> bool:  # such as `start + clip(parameter - start)`
+        return new[k] == old[k] and follows(x)
+
     def is_point(x: Sum) -> bool:
         return x != old[k] and any(
             part.get(snapshot, 0) not in (0, -part.get(parameter, 0))
-            for part in _parts(sums, x, k)
+            and not is_bounded(part)
+            for part in _parts(sums, x, k, follows)
         )
 
     return any(
         part.get(parameter) == -1 and is_point(add(part, old[p]))
-        for part in _parts(sums, add(new[p], old[p], -1), k)
+        for part in _parts(sums, add(new[p], old[p], -1), k, follows)
     )
 
 
@@ -146,8 +174,13 @@ def _is_snapshot(step: Step, p: int, k: int) -> bool:
     return conditions(change) > conditions(move)
 
 
-def _parts(sums: Sums, x: Sum, leaf: int) -> Iterator[Sum]:
-    """Yield the sums of a value, and those of all operands that bring it a leaf."""
+def _parts(
+    sums: Sums, x: Sum, leaf: int, follows: Callable[[Sum], bool]
+) -> Iterator[Sum]:
+    """Yield the sums of a value, and those of all operands that bring it a leaf.
+
+    If an operand ``follows`` the parameter, the others are its bounds, and are skipped.
+    """
     pending = [*by_predicates(x).values()]
     seen = set()
     while pending:
@@ -155,5 +188,5 @@ def _parts(sums: Sums, x: Sum, leaf: int) -> Iterator[Sum]:
         for unknown, operands in sums.carriers(1 << leaf, part).items():
             if unknown not in seen:
                 seen.add(unknown)
-                for operand in operands:
+                for operand in [*filter(follows, operands)] or operands:
                     pending += by_predicates(operand).values()

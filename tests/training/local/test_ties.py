@@ -355,12 +355,35 @@ def decay_to_the_start(w, m, a, g):
     return 0.999 * w - 0.1 * (g + 0.01 * (w - a)), m, a
 
 
-RULES = {flat_master: True, schedule_free: True}
+def box(w, m, a, g):
+    return jnp.clip(w - 0.1 * g, a - 1, a + 1), m, a
+
+
+def clipped_distance(w, m, a, g):
+    return a + jax.lax.clamp(-1.0, w - 0.1 * g - a, 1.0), m, a
+
+
+def box_by_where(w, m, a, g):
+    new = w - 0.1 * g
+    return jnp.where(new > a + 1, a + 1, jnp.where(new < a - 1, a - 1, new)), m, a
+
+
+def ball(w, m, a, g):
+    return a + optax.projections.projection_l2_ball(w - 0.1 * g - a), m, a
+
+
+def dual_averaging_in_a_box(w, m, a, g):
+    m = m + g.ravel()
+    return jnp.clip(a - 0.1 * m.reshape(w.shape), a - 1, a + 1), m, a
+
+
+RULES = {flat_master: True, schedule_free: True, dual_averaging_in_a_box: True}
+RULES |= {box: False, clipped_distance: False, box_by_where: False, ball: False}
 RULES |= {previous_weights: False, decay_to_the_start: False}
 RULES |= {decayed_momentum: False, fista: False, heavy_ball: False}
 
 
-@pytest.mark.release_except("heavy_ball-0.0001-none")
+@pytest.mark.release_except("heavy_ball-0.0001-none", "box-0-none")
 @pytest.mark.parametrize("guard", ["none", "where", "cond"])
 @pytest.mark.parametrize("l2", [0, 1e-4])
 @pytest.mark.parametrize("rule", RULES)

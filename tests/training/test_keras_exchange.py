@@ -117,6 +117,44 @@ def test_error_feedback_resumes_from_an_orbax_checkpoint(keras, tmp_path):
     np.testing.assert_array_equal(flat(resumed), flat(whole))
 
 
+@pytest.mark.release_except("22-1")
+@pytest.mark.parametrize(("rows", "steps"), [(22, 1), (18, 1), (18, 2), (26, 2)])
+def test_rows_of_a_last_batch_that_the_workers_cannot_share_are_left_out(
+    keras, rows, steps
+):
+    model = keras.Sequential([keras.Input((64,)), keras.layers.Dense(1, None, False)])
+    model.compile(keras.optimizers.SGD(0.01), "mse", steps_per_execution=steps)
+    exchanged(model, Workers.simulate(4, "data"), exchange=EXACT)
+    w, losses = flat(model)[:, None], []
+    for part in np.split(np.arange(rows - 2), range(8, rows - 2, 8)):
+        errors = X[part] @ w - Y[part]
+        losses += [*errors**2]
+        w = w - 0.02 * X[part].T @ errors / len(part)
+    with pytest.warns(UserWarning, match=f"batch of {rows % 8} rows, so its last 2"):
+        logs = model.fit(X[:rows], Y[:rows], batch_size=8, shuffle=False, verbose=0)
+    np.testing.assert_allclose(flat(model), w.ravel(), atol=1e-6)
+    np.testing.assert_allclose(logs.history["loss"], np.mean(losses), rtol=1e-5)
+
+
+@pytest.mark.release
+def test_a_batch_is_judged_by_the_rows_that_the_loss_gets(keras):
+    class TwoViews(keras.Sequential):
+        def train_step(self, state, data):
+            data = jax.tree.map(lambda x: jax.numpy.concatenate([x, -x]), data)
+            return super().train_step(state, data)
+
+    def fit(kind):
+        model = kind([keras.Input((64,)), keras.layers.Dense(1)])
+        model.compile("sgd", "mse")
+        exchanged(model, Workers.simulate(4, "data"), exchange=EXACT)
+        model.fit(X[:4], Y[:4], batch_size=2, verbose=0)
+        return int(model.optimizer.iterations.value)
+
+    assert fit(TwoViews) == 2
+    with pytest.raises(ValueError, match="batch size that is a multiple of 4"):
+        fit(keras.Sequential)
+
+
 def test_mistakes_are_refused(keras):
     class OwnGradient(keras.Model):
         def train_step(self, state, data):

@@ -5,6 +5,7 @@ The model's own ``train_step`` keeps running. It differentiates the method
 gradients. So loss scaling, clipping, metrics and callbacks stay those of Keras.
 """
 
+import contextlib
 import functools
 import inspect
 import sys
@@ -15,12 +16,16 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax.training import _keras_files
+from bagua_jax.training import _keras_batches, _keras_files
 from bagua_jax.training._exchange.transforms import exchange_state
 from bagua_jax.training.workers import Workers
 
 _UNIT = "loss_scale"  # the key of a saved state's units
 _BATCH = "x", "y", "sample_weight"  # arguments of compute_loss_and_updates
+
+
+class _UnevenBatchError(Exception):
+    """The workers cannot share the rows that the loss gets."""
 
 
 def adopt(
@@ -50,6 +55,9 @@ def adopt(
     kept = _Kept(exchange, workers, values)
     options |= {"exchange": exchange, "shardings": shardings, "state": kept.cells}
     compute = functools.partial(type(model).compute_loss_and_updates, model)
+    n = workers.num_workers
+    has_rows_first = options["batch_spec"] in (None, workers.spec)
+    has_trained = False
 
     def make_train_function(*args: Any, **kwargs: Any) -> None:
         # Check here: after an error in `train_step`, Keras has dropped the weights.
@@ -61,11 +69,34 @@ def adopt(
         type(model).make_train_function(model, *args, **kwargs)
 
     def train_step(state: Any, data: Any) -> Any:
+        nonlocal has_trained
+        # Only the loss's rows count, and a custom step may make more of them.
+        with contextlib.suppress(_UnevenBatchError):
+            result = exchanging_step(state, data, may_cut=has_rows_first)
+            has_trained = True
+            return result
+        rows = _keras_batches.rows_of(data)
+        if rows < n and not has_trained:
+            raise ValueError(
+                f"exchanged: {n} workers cannot share a batch of {rows} rows. Use a "
+                f"batch size that is a multiple of {n}."
+            )
+        has_trained = True
+        data = _keras_batches.even(data, n, "exchanged")
+        if rows < n:
+            return _logs(model, state), state
+        return exchanging_step(state, data, may_cut=False)
+
+    def exchanging_step(state: Any, data: Any, *, may_cut: bool) -> Any:
         calls = []
 
         def compute_with_exchange(params: Any, *args: Any, **kwargs: Any) -> Any:
             named = inspect.signature(compute).bind(params, *args, **kwargs).arguments
             batch = [named[name] for name in _BATCH if name in named] or data
+            if may_cut and any(
+                len(x) % n for x in jax.tree.leaves(batch) if np.ndim(x)
+            ):
+                raise _UnevenBatchError
 
             def loss_fn(params):
                 return compute(params, *args, **kwargs)
@@ -144,6 +175,13 @@ class _Kept:
             self.cells[name][...] = x
         unit = read(_UNIT) if saved else None
         self._unit[...] = self._place(0 if unit is None else unit)
+
+
+def _logs(model: Any, state: Any) -> dict[str, Any]:
+    """Return the results of the metrics, given the state of ``train_step``."""
+    pairs = zip(model.metrics_variables, state[3], strict=True)
+    with sys.modules["keras"].StatelessScope(state_mapping=list(pairs)):
+        return model.get_metrics_result()
 
 
 def _scale(model: Any, state: Any) -> jax.Array | None:

@@ -11,7 +11,7 @@ import numpy as np
 
 from bagua_jax._internal import warning
 from bagua_jax.primitives._agreement import checksum
-from bagua_jax.training import _keras_files
+from bagua_jax.training import _keras_batches, _keras_files
 from bagua_jax.training._local.arrays import placing
 from bagua_jax.training._local.state.layout import LocalState
 from bagua_jax.training._local.step import LocalStep
@@ -99,7 +99,10 @@ class LocalFit(LocalStep):
         is_new = variables[0] is not _AT_THE_WORKERS[0]
         if is_new:  # Keras has emptied its variables; they must survive an error
             self._hand_back(variables)
-        batch = self._even(next(batches))
+        batch = next(batches)
+        n = self.workers.shape[0]
+        if self._state is not None or _keras_batches.rows_of(batch) >= n:
+            batch = _keras_batches.even(batch, n, "local_training")
         if is_new:
             self._state, self._is_ahead = self._take(variables, batch), True
             counts = self._counts(self._state).items()
@@ -109,18 +112,6 @@ class LocalFit(LocalStep):
             self._logs = jax.tree.map(_own_mean, logs)
             self._steps += 1
         return dict(self._logs), _AT_THE_WORKERS
-
-    def _even(self, batch: Any) -> Any:
-        """Drop the rows of an epoch's last batch that the workers cannot share."""
-        n, rows = self.workers.shape[0], len(jax.tree.leaves(batch)[0])
-        if rows % n == 0 or (rows < n and self._state is None):
-            return batch
-        warning.warn(
-            f"local_training: {n} workers cannot share a batch of {rows} rows, so its "
-            f"last {rows % n} are left out. To use all rows, make the batch size and "
-            f"the number of samples multiples of {n}."
-        )
-        return jax.tree.map(lambda x: x[: rows - rows % n], batch)
 
     def _take(self, variables: Any, batch: Any) -> LocalState:
         """Return the workers' state, with the changes that Keras has made."""

@@ -94,12 +94,20 @@ class _Answer(NamedTuple):
     gap: float
 
 
-def minimize(costs: np.ndarray, conditions: Conditions) -> np.ndarray | None:
-    """Return the cheapest unknowns that were found to meet the conditions, if any."""
+def minimize(
+    costs: np.ndarray,
+    conditions: Conditions,
+    precision: float = _PRECISION,
+    caller: str = "nonconvex_bound",
+) -> np.ndarray | None:
+    """Return the cheapest unknowns that were found to meet the conditions, if any.
+
+    ``precision`` is that of the cost, relative. ``caller`` is named in the progress.
+    """
     units = [np.eye(terms.matrices.shape[1]) for terms in conditions.sums]
     answer = _Answer(np.eye(1, conditions.count, ONE)[0], units, abs(costs).max())
     best = None
-    for k in counted(range(_ROUNDS), "nonconvex_bound: round {} of at most {}"):
+    for k in counted(range(_ROUNDS), caller + ": round {} of at most {}"):
         answer = _improved(answer, costs, conditions, is_first=k == 0)
         if answer is None:
             break
@@ -107,7 +115,7 @@ def minimize(costs: np.ndarray, conditions: Conditions) -> np.ndarray | None:
             cost = costs @ answer.values
             if best is None or cost < costs @ best:
                 best = answer.values
-            if answer.gap < _PRECISION * cost:
+            if answer.gap < precision * cost:
                 break
     return best
 

@@ -21,7 +21,7 @@ from bagua_jax.theory._proofs.period import Input, Period, Point
 
 _PRECISION = 1e-4  # of log(rate), relative
 _MAX_TRIALS = 40
-_FASTEST = 20.0  # the largest -log(factor) that is tried
+FASTEST = 20.0  # the largest -log(factor) that is tried
 _ROUNDING = 16 * np.finfo(float).eps
 _SETTINGS: dict[str, Any] = {
     "direct_solve_method": "faer",  # the matrices are dense
@@ -98,7 +98,7 @@ def search(period: Period, slowest: float) -> Certificate | None:
                 break
         return False
 
-    low, high = slowest, min(_FASTEST, _on_quadratics(period))
+    low, high = slowest, min(FASTEST, _on_quadratics(period))
     if not (low < high and proves(low, attempts=6)):
         return None
     speed = high * (1 - _PRECISION / 2)  # often a quadratic is the worst case
@@ -115,7 +115,7 @@ def _on_quadratics(period: Period) -> float:
     r, radii = period.inputs[0].variable, []
     for curvature in 0, 1:
         variables = np.eye(period.now.rows.shape[1], r)
-        for worker, variable, query, value, _ in period.inputs:
+        for worker, variable, query, value, *_ in period.inputs:
             missing = (curvature * (worker >= 0) * query - value) @ variables
             variables[variable] = missing / value[variable]
         ends = [(end.probability, end.rows[:r] @ variables) for end in period.ends]
@@ -131,13 +131,17 @@ def _outer(a: np.ndarray, b: np.ndarray) -> np.ndarray:
     return (np.outer(a, b) + np.outer(b, a)) / 2
 
 
-def _assumptions(inputs: list[Input], size: int) -> tuple[np.ndarray, ...]:
+def assumptions(
+    inputs: list[Input], size: int, *, of_twins: bool = True
+) -> tuple[np.ndarray, ...]:
     """Return F [k, N, N], f [k, N], and whether each is an inequality or is zero.
 
-    The value of phi at a gradient's query has the index of that gradient.
+    The value of phi at a gradient's query has the index of that gradient. Without
+    ``of_twins``, it leaves out those that follow from swapping the virtual workers.
     """
     unit, zero, found = np.eye(size), np.zeros(size), []
-    for worker in {each.worker for each in inputs} - {-1}:
+    workers = {each.worker for each in inputs if of_twins or not each.is_twin}
+    for worker in workers - {-1}:
         points = [(zero, zero, zero)]  # the optimum
         points += [
             (p.query, p.value, unit[p.variable]) for p in inputs if p.worker == worker
@@ -145,11 +149,12 @@ def _assumptions(inputs: list[Input], size: int) -> tuple[np.ndarray, ...]:
         for (x, g, a), (y, h, b) in itertools.permutations(points, 2):
             # phi(x) >= phi(y) + <h, x - y> + |g - h|^2 / 2
             found.append((-_outer(h, x - y) - _outer(g - h, g - h) / 2, a - b, True))
-    for _, variable, v, e, correlation in (each for each in inputs if each.worker < 0):
-        found.append((_outer(v, v) - _outer(e, e), zero, True))
+    for _, variable, v, e, correlation, is_twin in (x for x in inputs if x.worker < 0):
+        is_new = of_twins or not is_twin
+        found += [(_outer(v, v) - _outer(e, e), zero, True)] * is_new
         if correlation is not None:
             *earlier, last = unit[:variable]
-            found += [(_outer(e, each), zero, False) for each in earlier]
+            found += [(_outer(e, each), zero, False) for each in earlier] * is_new
             variance = (_outer(e, e) + _outer(last, last)) / 2
             found.append((_outer(e, last) - correlation * variance, zero, False))
     return tuple(map(np.array, zip(*found, strict=True)))
@@ -168,7 +173,7 @@ def _conditions(
     first = inputs[: len(period.first_step.sources)]
     pairs = itertools.combinations_with_replacement(np.eye(s), 2)
     entries = np.array([_outer(*pair) for pair in pairs])
-    assumed = [_assumptions(some, size) for some in (first, inputs)]
+    assumed = [assumptions(some, size) for some in (first, inputs)]
     ends = np.cumsum([len(entries), n, *(len(each[0]) for each in assumed)])
     of_matrix, weights, *multipliers = np.split(np.eye(ends[-1]), ends[:-1], 1)
     matrices = np.tensordot(of_matrix, entries, 1)

@@ -39,6 +39,9 @@ SAME_KEY = (
 SAME_COIN = str(
     coins.refusal("the key of its coin can occur again, so it is not fresh")
 )
+LAST_PHASE = (
+    "Pass the method of its last phase, with constant settings and a short period"
+)
 
 MAX_PERIOD = 128
 _USUAL_PERIOD = 32
@@ -114,8 +117,7 @@ def find_period(program: Program) -> tuple[int, int]:
         )
     raise NoPredictionError(
         f"{refusal} after a warm-up of fewer than {_WARMUPS[-1]} steps, as under a "
-        "schedule, with a late switch, or with a longer period. Pass the method of its "
-        "last phase, with constant settings and a short period"
+        f"schedule, with a late switch, or with a longer period. {LAST_PHASE}"
     )
 
 
@@ -296,7 +298,7 @@ class _Run:
         if eqn.primitive is ORACLE:
             _, key, *vectors = inputs
             compressors = eqn.params["compressors"]
-            if compressors and compressors.is_random and key.drift != _FRESH:
+            if compressors and compressors.needs_fresh_keys and key.drift != _FRESH:
                 self.stale_key = SAME_KEY
             drift = math.nan if any(x.drift for x in vectors) else 0.0
             results = self._oracle(compressors, key.array, arrays[2:])

@@ -16,6 +16,7 @@ from bagua_jax.theory._derived.step import NoPredictionError
 
 MAX_SIDES = 8
 RAREST = 1e-4  # a draw in float32 meets a smaller probability only roughly
+THE_CLASS = "the compressor that omega= or delta= stands for"
 
 
 class Coin(NamedTuple):
@@ -28,8 +29,8 @@ class Coin(NamedTuple):
 def refusal(seen: str) -> NoPredictionError:
     """Return the error for random numbers that are no such coin."""
     return NoPredictionError(
-        f"its steps are random: {seen}. Apart from the compressor that omega= or "
-        "delta= stands for, a step may only toss coins that are fresh and shared, as "
+        f"its steps are random: {seen}. Apart from {THE_CLASS}, a step may only toss "
+        "coins that are fresh and shared, as "
         "jax.random.bernoulli(jax.random.fold_in(key, count), p) is"
     )
 

@@ -22,6 +22,8 @@ from bagua_jax.theory._proofs.reading import MAX_VARIABLES, Method, require_smal
 from bagua_jax.theory._proofs.steps import Source, Step
 from bagua_jax.theory._proofs.symmetry import Workers
 
+SHARED = "Pass shared_optimum=True for its rate on losses with a common minimizer"
+
 
 class Problems(NamedTuple):
     """The class of losses; the fields are arguments of ``worst_case``."""
@@ -36,7 +38,8 @@ class Input(NamedTuple):
     """A gradient of phi, or an error (worker -1) whose norm is at most its query's.
 
     An unbiased error has a ``correlation`` with the error just before it, and none with
-    earlier variables.
+    earlier variables. The input of a second virtual worker ``is_twin`` of the one just
+    before it.
     """
 
     worker: int
@@ -44,6 +47,7 @@ class Input(NamedTuple):
     query: np.ndarray
     value: np.ndarray
     correlation: float | None = None
+    is_twin: bool = False
 
 
 class Point(NamedTuple):
@@ -83,6 +87,39 @@ class Period(NamedTuple):
     ignored: float
 
 
+class Reach(NamedTuple):
+    """The steps of the prefix and of one cycle, and the states that a run reaches.
+
+    Attributes:
+        steps: with their distinct inputs.
+        bases: for each step [m, r], columns that span the states before it.
+        originals: see :func:`originals`.
+    """
+
+    steps: list[Step]
+    bases: list[np.ndarray]
+    originals: list[np.ndarray]
+
+
+class Resting(NamedTuple):
+    """A method that rests at the optimum.
+
+    Attributes:
+        reach: its steps and states.
+        state: [m, 1 + n], z at the start of a period, from the optimum and the workers'
+            gradients there.
+        gradient: the size of a gradient that moves the models by about 1.
+        sizes: [m], the typical sizes of z for such gradients; they decide ranks.
+        ignored: as in :class:`Period`.
+    """
+
+    reach: Reach
+    state: np.ndarray
+    gradient: float
+    sizes: np.ndarray
+    ignored: float
+
+
 class _Rounding:
     """Decides what is rounding, and remembers the largest such size."""
 
@@ -96,28 +133,39 @@ class _Rounding:
         return is_small
 
 
+def resting(method: Method, problems: Problems) -> Resting:
+    """Return the state at the optimum, or raise ``NoPredictionError``."""
+    n = method.workers.count
+    m = len(method.first)
+    rounding = _Rounding(method.tolerance)
+    gradient = 1 / typical_sizes(method, np.zeros(m), 1.0)[:n].max()
+    sizes = typical_sizes(method, abs(method.first[:, 0]), gradient)
+    reach = _reach(method, sizes, gradient, rounding)
+    basis = reach.bases[len(method.prefix)]
+    cycle = reach.steps[len(method.prefix) :]
+    require_small(basis.shape[1] + n)
+    differences = (np.eye(n) - 1 / n) * (not problems.shared_optimum)
+    rest = _resting_state(basis, cycle, differences, sizes, gradient, rounding)
+    return Resting(reach, rest, gradient, sizes, rounding.ignored)
+
+
 def describe(method: Method, problems: Problems) -> Period:
     """Return the period, or raise ``NoPredictionError`` if no proof can cover it."""
     _, smoothness, mu, _ = problems
     n = method.workers.count
     m = len(method.first)
-    rounding = _Rounding(method.tolerance)
-    # Ranks are decided in units in which gradients move the models by about 1.
-    gradient = 1 / typical_sizes(method, np.zeros(m), 1.0)[:n].max()
-    sizes = typical_sizes(method, abs(method.first[:, 0]), gradient)
-    basis, cycle, _ = _reach(method, sizes, gradient, rounding)
-    require_small(basis.shape[1] + n)
-    differences = (np.eye(n) - 1 / n) * (not problems.shared_optimum)
-    rest = _resting_state(basis, cycle, differences, sizes, gradient, rounding)
-
+    reach, rest, *_, ignored = resting(method, problems)
+    basis = reach.bases[len(method.prefix)]
+    cycle = reach.steps[len(method.prefix) :]
     sizes = typical_sizes(method, abs(method.first[:, 0]), smoothness)
     orthonormal = np.linalg.qr(basis / sizes[:, None])[0]
     # The slow direction gets its own variable, so that others do not round it away.
     slow = orthonormal.T @ (rest[:, :1] / sizes[:, None])
     orthonormal = orthonormal @ np.linalg.qr(slow, "complete")[0]
-    inputs, now, ends = _unrolled(cycle, orthonormal, sizes, method.workers, problems)
-
     step = cycle[0]
+    inputs, now, ends = unrolled(
+        [*cycle, step], orthonormal, orthonormal, sizes, method.workers, problems
+    )
     unit = np.eye(m + len(step.sources))
     scales = with_inputs(step, sizes, smoothness)
     from_run = [orthonormal.T / sizes @ unit[:m]]
@@ -128,8 +176,8 @@ def describe(method: Method, problems: Problems) -> Period:
             from_run.append(unit[j] / (scales[j] * source.compressors.error**0.5))
         else:
             from_run.append((unit[j] - mu * query) / (smoothness - mu or np.inf))
-    rest = np.vstack([rest, _inputs_at_rest(step, np.eye(1 + n)[1:])])
-    return Period(inputs, step, now, ends, np.vstack(from_run), rest, rounding.ignored)
+    rest = np.vstack([rest, inputs_at_rest(step, np.eye(1 + n)[1:])])
+    return Period(inputs, step, now, ends, np.vstack(from_run), rest, ignored)
 
 
 def originals(
@@ -141,39 +189,44 @@ def originals(
     input that equals each input. It is -1 for an error that is always zero.
     ``sizes`` and ``gradient`` are the typical sizes of the state and of a gradient.
     """
-    return _reach(method, sizes, gradient, _Rounding(tolerance))[2]
+    return _reach(method, sizes, gradient, _Rounding(tolerance)).originals
 
 
-def _unrolled(
-    cycle: list[Step],
+def unrolled(
+    steps: list[Step],
     basis: np.ndarray,
+    last_basis: np.ndarray,
     sizes: np.ndarray,
     workers: Workers,
     problems: Problems,
 ) -> tuple[list[Input], Point, list[Point]]:
-    """Return the inputs, the start and the ends, for a basis of z / sizes."""
+    """Return the inputs of some steps, and the points before the first and the last.
+
+    The bases are orthonormal, and span z / sizes at these two points.
+    """
     _, smoothness, mu, _ = problems
     m, r = basis.shape
     unit = np.eye(MAX_VARIABLES)
     inputs: list[Input] = []
 
-    def new(worker: int, query: np.ndarray, correlation: float | None = None) -> Input:
+    def new(source: Source, query: np.ndarray) -> Input:
         variable = r + len(inputs)
         require_small(variable + 1)
-        inputs.append(Input(worker, variable, query, unit[variable], correlation))
+        worker = -1 if source.compressors else source.worker
+        is_twin = workers.is_reduced and source.worker == 1
+        correlation = None
+        if source.compressors and source.compressors.is_random:
+            correlation = (2 / workers.n - 1) * is_twin
+        value = unit[variable]
+        inputs.append(Input(worker, variable, query, value, correlation, is_twin))
         return inputs[-1]
 
-    def error(source: Source, query: np.ndarray) -> Input:
-        if not (source.compressors and source.compressors.is_random):
-            return new(-1, query)
-        return new(-1, query, (2 / workers.n - 1) * workers.is_reduced * source.worker)
-
-    def gradient(worker: int, query: np.ndarray) -> Input:
-        earlier = [each for each in inputs if each.worker == worker]
+    def gradient(source: Source, query: np.ndarray) -> Input:
+        earlier = [each for each in inputs if each.worker == source.worker]
         for each in earlier:
             if abs(query - each.query).max() < 1e-14:
                 return each
-        added = new(worker, query)
+        added = new(source, query)
         for last in earlier[-1:]:
             moved = np.clip(np.linalg.norm(query - last.query), 1e-4, 1)
             inputs[-1] = added._replace(value=last.value + moved * added.value)
@@ -181,7 +234,8 @@ def _unrolled(
 
     states = [(1.0, sizes[:, None] * basis @ unit[:r])]
     points: list[list[Point]] = []
-    for step in [*cycle, cycle[0]]:
+    for t, step in enumerate(steps, 1):
+        coordinates = (last_basis if t == len(steps) else basis).T / sizes
         require_small(len(states))
         scales = with_inputs(step, sizes, smoothness)
         points.append([])
@@ -192,12 +246,12 @@ def _unrolled(
             for j, source in enumerate(step.sources, m):
                 query = step.queries[j - m] @ rows
                 if source.compressors:
-                    used.append(error(source, query / scales[j]))
+                    used.append(new(source, query / scales[j]))
                     rows[j] = scales[j] * source.compressors.error**0.5 * used[-1].value
                 else:
-                    used.append(gradient(source.worker, query))
+                    used.append(gradient(source, query))
                     rows[j] = mu * query + (smoothness - mu) * used[-1].value
-            arguments = np.vstack([basis.T / sizes @ z, *(each.value for each in used)])
+            arguments = np.vstack([coordinates @ z, *(each.value for each in used)])
             losses = [each.variable for each in used[: workers.count]]
             points[-1].append(Point(probability, arguments, losses))
             later += zip(
@@ -228,11 +282,10 @@ def typical_sizes(method: Method, known: np.ndarray, gradient: float) -> np.ndar
 
 def _reach(
     method: Method, sizes: np.ndarray, gradient: float, rounding: _Rounding
-) -> tuple[np.ndarray, list[Step], list[np.ndarray]]:
-    """Return a basis of the states at the start of a period, and its distinct inputs.
+) -> Reach:
+    """Keep the states that a run reaches, and the inputs that differ in them.
 
     Without this, a conserved sum or a copy that all workers hold would have rate 1.
-    The last result is that of :func:`originals`.
     """
 
     def span(columns):
@@ -240,33 +293,40 @@ def _reach(
         return sizes[:, None] * u[:, ~rounding.explains(values)]
 
     def after(basis, steps):
-        distinct = []
-        firsts = []
+        found = Reach([], [], [])
         for step in steps:
             scales = with_inputs(step, sizes, gradient)
             step, new, first = _distinct(step, basis, scales, method.workers, rounding)
+            found.steps.append(step)
+            found.bases.append(basis)
+            found.originals.append(first)
             basis = span(new)
-            distinct.append(step)
-            firsts.append(first)
-        return basis, distinct, firsts
+        return basis, found
 
-    basis, prefix, of_prefix = after(method.first, method.prefix)
+    basis, prefix = after(method.first, method.prefix)
     while True:
-        later, cycle, of_cycle = after(basis, method.cycle)
+        later, cycle = after(basis, method.cycle)
         both = span(np.hstack([basis, later]))
         if both.shape == basis.shape:
             break
         basis = both
+    steps = prefix.steps + cycle.steps
+    _require_own_keys(steps)
+    return Reach(steps, prefix.bases + cycle.bases, prefix.originals + cycle.originals)
+
+
+def _require_own_keys(steps: list[Step]) -> None:
+    """Refuse draws that share a key. Only workers' contractions in one step may."""
     draws = [
-        (t, source)
-        for t, step in enumerate(prefix + cycle)
+        (t, source, source.compressors.is_random)
+        for t, step in enumerate(steps)
         for source in step.sources
-        if source.compressors and source.compressors.is_random
+        if source.compressors and source.compressors.needs_fresh_keys
     ]
-    for (t, a), (later, b) in itertools.combinations(draws, 2):
-        if a.key == b.key and (t != later or a.sides & b.sides):
+    for (t, a, is_unbiased), (later, b, _) in itertools.combinations(draws, 2):
+        collide = a.sides & b.sides and (is_unbiased or a.worker == b.worker)
+        if a.key == b.key and (t != later or collide):
             raise NoPredictionError(SAME_KEY)
-    return basis, cycle, of_prefix + of_cycle
 
 
 def _distinct(
@@ -319,7 +379,8 @@ def _distinct(
     return new, np.hstack([*step.matrices @ merge @ spread]), firsts
 
 
-def _inputs_at_rest(step: Step, gradients: np.ndarray) -> np.ndarray:
+def inputs_at_rest(step: Step, gradients: np.ndarray) -> np.ndarray:
+    """Return a step's inputs at the optimum, from rows for the workers' gradients."""
     return np.array([gradients[s.worker] * (not s.compressors) for s in step.sources])
 
 
@@ -342,7 +403,7 @@ def _resting_state(
     zeros = []
     for step in cycle:
         is_gradient = np.array([[not source.compressors] for source in step.sources])
-        rows = np.vstack([z, _inputs_at_rest(step, gradient * differences @ slopes)])
+        rows = np.vstack([z, inputs_at_rest(step, gradient * differences @ slopes)])
         queries = step.queries @ rows
         scales = with_inputs(step, sizes, gradient)
         zeros.append(
@@ -360,7 +421,6 @@ def _resting_state(
         )
     if not rests.all():
         raise NoPredictionError(
-            "it does not rest at the optimum when the workers' losses differ. Pass "
-            "shared_optimum=True for its rate on losses with a common minimizer"
+            f"it does not rest at the optimum when the workers' losses differ. {SHARED}"
         )
     return basis @ solution / np.append(1, np.full(n, gradient))

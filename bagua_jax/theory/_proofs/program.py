@@ -32,6 +32,13 @@ COPIES = kinds.ALIASES | {"device_put", "stop_gradient"}
 MOVES = COPIES | kinds.RESHAPES | kinds.REORDERINGS | kinds.SLICES
 """Operations that only rearrange one array."""
 
+ONLY_THE_CLASS = "Only the compressor that delta= or omega= stands for may be nonlinear"
+PASS_THE_CLASS = (
+    "Instead of c, pass delta=c.facts.delta(d) for d parameters, or "
+    "omega=c.facts.omega(d) if c is unbiased. Write a function as "
+    "make(learning_rate, compressor)"
+)
+
 # These are linear in all of their float inputs together. Data is always float.
 _SUMS = COPIES | kinds.MOVES | kinds.SIGNED_SUMS
 _SUMS |= {"cumsum", "psum", "reduce_sum", "scatter", "scatter-add", "select_n"}
@@ -66,11 +73,15 @@ ad.primitive_jvps[ORACLE] = _differentiated
 
 
 class Compressors(NamedTuple):
-    """The class of compressors that an argument stands for; one constant is set."""
+    """The class of compressors that an argument stands for; one constant is set.
+
+    ``draws`` says that a contraction is known to be random, so its keys are checked.
+    """
 
     argument: str
     delta: float | None = None
     omega: float | None = None
+    draws: bool = False
 
     @property
     def error(self) -> float:
@@ -82,6 +93,11 @@ class Compressors(NamedTuple):
         """Whether the bound holds in the mean over independent draws."""
         return bool(self.omega)
 
+    @property
+    def needs_fresh_keys(self) -> bool:
+        """Whether the bound fails for a vector that depends on the draw."""
+        return self.is_random or self.draws
+
     def stand_in(self) -> compressors.Compressor:
         """Return a compressor of which only the constant is known."""
 
@@ -89,7 +105,7 @@ class Compressors(NamedTuple):
             bits = 0 if key is None else jax.random.key_data(key)
             return _ask(self, bits, [x.ravel()])[0].reshape(x.shape), state
 
-        _, delta, omega = self
+        _, delta, omega, _ = self
         exact = compressors.identity()
         facts = exact.facts._replace(
             name="the worst compressor",
@@ -238,8 +254,7 @@ def _require_linear(eqn: Any, is_data: list[bool]) -> list[bool]:
             _require_no_compressor("it is not linear")
             raise NoPredictionError(
                 f"it is not linear. It applies {where()} to an array that depends on "
-                "the gradients or parameters. Only the compressor that delta= or "
-                "omega= stands for may be nonlinear"
+                f"the gradients or parameters. {ONLY_THE_CLASS}"
             )
     return [any(is_data)] * len(eqn.outvars)
 
@@ -251,7 +266,5 @@ def _require_no_compressor(fault: str) -> None:
     if any(file.parent == helpers.parent for file in files - {helpers}):
         raise NoPredictionError(
             f"{fault}, because it uses a particular compressor c, and a proof is for "
-            "a class of them. Instead of c, pass delta=c.facts.delta(d) for d "
-            "parameters, or omega=c.facts.omega(d) if c is unbiased. Write a function "
-            "as make(learning_rate, compressor)"
+            f"a class of them. {PASS_THE_CLASS}"
         )

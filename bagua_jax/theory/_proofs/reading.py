@@ -136,7 +136,7 @@ def _explaining_parts(make: Callable[[], Any], model: Any, n: int) -> Iterator[N
         model = _in_float32(_VECTOR) if model is None else model
         scatters = False
         # The refusal may be that the step cannot be traced.
-        with _tracing(model), contextlib.suppress(TypeError, LookupError):
+        with tracing(model), contextlib.suppress(TypeError, LookupError):
             scatters = n > 1 and scatters_compressed(make, model, n)
         if not scatters:
             raise
@@ -275,7 +275,7 @@ def require_same_steps(
 
 
 def _equal_vectors(make: Callable[[], Any], method: Method, model: Any) -> list[bool]:
-    with _tracing(model):
+    with tracing(model):
         is_equal = symmetry.equal_leaves(make, model, method.workers.n)
     places = (
         (i, leaf) for i, x in method.layout.items() for _, leaf in steps.places(x)
@@ -306,7 +306,8 @@ def _shapes(model: Any) -> tuple[tuple[int, ...], ...]:
 
 
 @contextlib.contextmanager
-def _tracing(model: Any) -> Iterator[None]:
+def tracing(model: Any) -> Iterator[None]:
+    """Trace in the precision of a model."""
     is_wide = any(x.dtype == np.float64 for x in jax.tree.leaves(model))
     with enable_x64() if is_wide else without_float64(), warnings.catch_warnings():
         # The bytes of a stand-in say nothing about those of a real compressor.
@@ -315,7 +316,7 @@ def _tracing(model: Any) -> Iterator[None]:
 
 
 def _trace(make: Callable[[], Any], workers: Workers, model: Any) -> Program:
-    with _tracing(model):
+    with tracing(model):
         if workers.is_reduced:
             symmetry.require_alike(make, model, workers.n)
         return Program(make, model, workers.n)

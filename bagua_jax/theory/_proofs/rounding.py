@@ -79,7 +79,9 @@ def _growth_with_coins(
         return 0.0
     n = method.workers.count
     for curvature in problems.strong_convexity, problems.smoothness:
-        sides = [reached @ _sides(x, curvature, np.zeros(n)) for x in method.cycle]
+        sides = [
+            reached @ on_quadratic(x, curvature, np.zeros(n)) for x in method.cycle
+        ]
         second = reached
         sizes = []
         for _ in range(_COIN_PERIODS):
@@ -113,7 +115,8 @@ def _on_quadratics(method: Method, problems: Problems) -> Iterator[list[np.ndarr
     targets = 1 + spread - spread.mean()
 
     def after(curvature: float, z: np.ndarray, step: Step) -> np.ndarray:
-        return np.tensordot(step.probabilities, _sides(step, curvature, targets), 1) @ z
+        sides = on_quadratic(step, curvature, targets)
+        return np.tensordot(step.probabilities, sides, 1) @ z
 
     for curvature in problems.strong_convexity, problems.smoothness:
         yield [
@@ -122,7 +125,7 @@ def _on_quadratics(method: Method, problems: Problems) -> Iterator[list[np.ndarr
         ]
 
 
-def _sides(step: Step, curvature: float, targets: np.ndarray) -> np.ndarray:
+def on_quadratic(step: Step, curvature: float, targets: np.ndarray) -> np.ndarray:
     """Return a step on quadratics as matrices [sides, m + 1, m + 1] for (z, 1)."""
     rows, (one,) = np.split(np.eye(step.matrices.shape[1] + 1), [-1])
     for query, source in zip(step.queries, step.sources, strict=True):

@@ -311,7 +311,7 @@ class _Keys:
         compressors = parts[0].compressors
         if not compressors:
             return [Source(i, None, 0) for i in range(workers.count)]
-        refusal = clock.SAME_KEY if compressors.is_random else ""
+        refusal = clock.SAME_KEY if compressors.needs_fresh_keys else ""
         keys = np.stack([call.keys for call in parts], 1)
         users: list[Hashable] = [of_worker.tobytes() for of_worker in keys]
         if workers.is_reduced and len(set(users)) > 1:

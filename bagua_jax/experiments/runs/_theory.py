@@ -1,12 +1,14 @@
 """Predict a finished run, from the transform that has trained it."""
 
+import contextlib
 import dataclasses
 import json
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 from optax.contrib import ScheduleFreeState
@@ -15,7 +17,7 @@ from bagua_jax._internal import replication
 from bagua_jax._internal.local_steps import Briefing, ClientFacts
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._data import feed, inputs
-from bagua_jax.experiments.config import Run, _building, _caches, catalog, names
+from bagua_jax.experiments.config import Run, _building, _caches, names
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs import _as_trained
 from bagua_jax.experiments.runs._as_trained import Result
@@ -29,6 +31,7 @@ from bagua_jax.theory._losses.problem import FOREIGN_GRADIENT, LossProblem
 from bagua_jax.theory.problems import Quadratic
 
 Records = list[dict[str, Any]]
+Factory = Callable[..., Any]
 
 ERROR = "_error"
 """The end of the key of a standard error."""
@@ -64,14 +67,27 @@ def of(runs: Sequence[Result]) -> Records:
     """
     each = []
     for done in runs:
-        try:
-            each.append({record["step"]: record for record in _of_run(done)})
-        except (ValueError, RunError) as error:
-            why = str(error).removesuffix(".")
-            raise ConfigError(
-                f"{done.summary['label']} has no theory: {why}."
-            ) from error.__cause__
+        with refusing(done, "theory"):
+            each.append(_of_run(done))
     # All estimates use the same samples, so their errors do not average out.
+    return mean(each)
+
+
+@contextlib.contextmanager
+def refusing(done: Result, result: str) -> Iterator[None]:
+    """Turn a reason into a ``ConfigError`` that says which run lacks the result."""
+    try:
+        yield
+    except (ValueError, RunError) as error:
+        why = str(error).removesuffix(".")
+        raise ConfigError(
+            f"{done.summary['label']} has no {result}: {why}."
+        ) from error.__cause__
+
+
+def mean(of_seeds: Sequence[Records]) -> Records:
+    """Average the records of the steps that all seeds have."""
+    each = [{record["step"]: record for record in records} for records in of_seeds]
     return [
         {key: float(np.mean([x[step].get(key, 0) for x in each])) for key in record}
         | {"step": step}
@@ -81,7 +97,7 @@ def of(runs: Sequence[Result]) -> Records:
 
 
 def _of_run(done: Result) -> Records:
-    _require_covered(done)
+    require_covered(done)
     with _as_trained.unchanged(done) as run:
         task = inputs.task_of(run)
         problem = _from_loss.problem_of(task)
@@ -102,7 +118,8 @@ def _of_run(done: Result) -> Records:
     return [_record(found, step, measured[step]) for step in found.curve.points]
 
 
-def _require_covered(done: Result) -> None:
+def require_covered(done: Result) -> None:
+    """Raise a ``ValueError`` if a run's settings rule out any theory."""
     if done.run is None or done.summary.get("async"):
         raise ValueError("it is not a result of `bagua-jax run` or `sweep`")
     if others := sorted(done.run.identity.keys() - _COVERED):
@@ -145,7 +162,11 @@ def _predict(
     run: Run, task: Task, problem: LossProblem | None, times: list[int]
 ) -> _Prediction:
     batches = feed.feed(run, inputs.data_of(run))
-    make = _maker(run, task, int(batches.sizes[0]))
+    build = builder(run, task, batches.sizes)
+
+    def make(_: Any) -> optax.GradientTransformationExtraArgs:
+        return build(None)
+
     is_single = run.compute != "float64"
     if problem is None:
         quadratic = _quadratic_of(batches)
@@ -216,14 +237,21 @@ def _quadratic_of(batches: feed.Feed) -> Quadratic:
     return Quadratic(h.mean(1), (h * b).sum(1) / h.sum(1))
 
 
-def _maker(run: Run, task: Task, samples: int) -> Any:
-    """Return a ``make`` of the run's transform, with its step's keywords."""
+def builder(
+    run: Run, task: Task, sizes: np.ndarray
+) -> Callable[[Factory | None], optax.GradientTransformationExtraArgs]:
+    """Return a function that builds the run's transform, with its step's keywords.
+
+    It takes a replacement of the algorithm's factory. ``sizes`` [n] are the workers'
+    numbers of samples.
+    """
     asked = needs.needs_of(run, task)
     layers = task.stacks()
 
-    def make(_: Any) -> optax.GradientTransformationExtraArgs:
+    def build(factory: Factory | None) -> optax.GradientTransformationExtraArgs:
         with warnings.catch_warnings(action="ignore"):  # the run has shown them
-            tx = catalog.transform(run, AXIS, layers=layers)
+            algorithm = _building.relaxation(run, AXIS, None, layers, factory)
+            tx = _building.chain_of(run, layers).around(algorithm)
 
         def update(updates, state, params=None, **extra):
             if any(map(_is_free, jax.tree.leaves(state, is_leaf=_is_free))):
@@ -233,9 +261,9 @@ def _maker(run: Run, task: Task, samples: int) -> Any:
                 )
             if asked.reads or asked.records:
                 numbers: Any = dict.fromkeys(asked.records, np.nan)
-                facts = ClientFacts(
-                    replication.axis_index(AXIS), samples, None, numbers
-                )
+                worker = replication.axis_index(AXIS)
+                size = jnp.asarray(sizes)[worker] if np.ptp(sizes) else int(sizes[0])
+                facts = ClientFacts(worker, size, None, numbers)
                 extra["briefing"] = Briefing(
                     facts=facts, population=run.workers, seed=run.seed
                 )
@@ -244,7 +272,7 @@ def _maker(run: Run, task: Task, samples: int) -> Any:
 
         return optax.GradientTransformationExtraArgs(tx.init, update)
 
-    return make
+    return build
 
 
 def _is_free(state: object) -> bool:

@@ -141,12 +141,19 @@ class Finished(NamedTuple):
         return [jax.tree.map(operator.itemgetter(rows), data.train) for rows in members]
 
     @_keywords.in_python
-    def theory(self) -> list[dict[str, Any]]:
+    def theory(self, *, proved: bool = False) -> list[dict[str, Any]]:
         """Predict the run's expected metrics, from the transform that has trained it.
 
         It needs a linear method, and the task ``quadratic`` or a quadratic problem of
         ``theory.from_loss``; see docs/theory.md. The prediction has no rounding errors,
         so it can go on falling where a run levels off at its own.
+
+        Args:
+            proved: return a proved upper bound instead of a prediction. It needs the
+                extra ``proofs``, full batches, and a task with ``L_max`` and ``mu``.
+                The method may compress, as with top-k. With random draws the bound is
+                on their mean. The proof assumes exact arithmetic; if rounding stops
+                the run above it, the bound is raised to level off just above the run.
 
         Returns:
             Records like those of ``metrics``, on the evaluated steps: ``step`` and, if
@@ -154,7 +161,9 @@ class Finished(NamedTuple):
             ``eval/gradient_norm_sq`` and ``consensus/distance_sq``. A run without any
             noise also gets ``eval/distance_to_optimum``. For a method with random
             draws they are estimates at the ends of its rounds, with standard errors
-            under keys such as ``eval/gap_error``.
+            under keys such as ``eval/gap_error``. With ``proved`` they have ``step``,
+            ``eval/gap`` or ``eval/excess_loss``, and ``eval/distance_to_optimum`` if
+            the run records it.
 
         Raises:
             ConfigError: with the reason, if the theory does not cover the run, or if
@@ -164,11 +173,12 @@ class Finished(NamedTuple):
 
             last = run.theory()[-1]
             print(last["eval/gap"], run.summary["eval/gap"])
+            at_most = run.theory(proved=True)[-1]["eval/gap"]
         """
-        from bagua_jax.experiments.runs import _as_trained, _theory
+        from bagua_jax.experiments.runs import _as_trained, _proved, _theory
 
         with _as_trained.command():
-            return _theory.of([self])
+            return _proved.of([self]).records if proved else _theory.of([self])
 
     @property
     def _trained(self) -> "Trained":

@@ -1,4 +1,4 @@
-"""Bounds on the curvature of a task's loss, from which configs compute step sizes."""
+"""Bounds on the curvature of a task's loss, for step sizes and proved bounds."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -16,10 +16,16 @@ class Curvature(NamedTuple):
     Attributes:
         largest: the smoothness, given any batch.
         smallest: the strong convexity, given all samples; ``None`` if not convex.
+        of_worker: the strong convexity, given one worker's samples.
+        evaluate: the task's own. It measures the gap from ``test["optimum"]``.
+        of_gap: the smoothness of that gap, given the test data.
     """
 
     largest: Callable[[Any], float]
     smallest: Callable[[Any], float] | None
+    of_worker: Callable[[Any], float]
+    evaluate: Callable[..., Any]
+    of_gap: Callable[[Any], float]
 
 
 def declare(loss: Callable[..., Any], curvature: Curvature) -> None:

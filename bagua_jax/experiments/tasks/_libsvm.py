@@ -136,13 +136,19 @@ def libsvm(
         largest = _curvature.largest_eigenvalue(matrix) / matrix.shape[0]
         return kind.largest_curvature * largest + ridge + 2 * nonconvex
 
-    def of_batch(batch):
+    def weighted(batch):
         from scipy.sparse import diags
 
-        return smoothness_of(diags(np.sqrt(batch["weights"])) @ rows.matrix_of(batch))
+        return diags(np.sqrt(batch["weights"])) @ rows.matrix_of(batch)
 
     smoothness, mu = smoothness_of(matrix), ridge + kind.strong_convexity(matrix)
-    bounds = _curvature.Curvature(of_batch, None if nonconvex else lambda _: mu)
+    bounds = _curvature.Curvature(
+        largest=lambda batch: smoothness_of(weighted(batch)),
+        smallest=None if nonconvex else lambda _: mu,
+        of_worker=lambda batch: ridge + kind.strong_convexity(weighted(batch)),
+        evaluate=evaluate,
+        of_gap=lambda known: smoothness_of(weighted(known["train"])),
+    )
     _curvature.declare(objective, bounds)
     constants = "nonconvex" if nonconvex else f"mu = {mu:.4g}"
     constants += f", L/mu = {smoothness / mu:.5g}" if mu and not nonconvex else ""

@@ -55,9 +55,15 @@ def quadratic() -> Task:
             "excess_loss": 0.5 * jnp.sum(test["curvature"] * difference**2),
         }
 
+    def smallest(batch):
+        return float(batch["curvature"].mean(0).min())
+
     bounds = _curvature.Curvature(
         largest=lambda batch: float(batch["curvature"].mean(0).max()),
-        smallest=lambda batch: float(batch["curvature"].mean(0).min()),
+        smallest=smallest,
+        of_worker=smallest,
+        evaluate=evaluate,
+        of_gap=lambda test: float(test["curvature"].max()),
     )
     _curvature.declare(loss, bounds)
     return Task("heterogeneous quadratic", init, loss, data, evaluate)
@@ -179,7 +185,14 @@ def _logistic_task(title: str, dim: int, decay: float, data: Any) -> Task:
         rows = batch["rows"]
         return _curvature.largest_eigenvalue(rows) / (4 * len(rows)) + decay
 
-    _curvature.declare(loss, _curvature.Curvature(smoothness, lambda batch: decay))
+    bounds = _curvature.Curvature(
+        largest=smoothness,
+        smallest=lambda batch: decay,
+        of_worker=lambda batch: decay,
+        evaluate=evaluate,
+        of_gap=smoothness,
+    )
+    _curvature.declare(loss, bounds)
     return Task(title, init, loss, data, evaluate)
 
 

@@ -27,7 +27,8 @@ class Layout:
         legend: New names for algorithms, panels, lines, or their parts between commas,
             such as gradient_allreduce=GD "local steps 4=H=4".
         theory: Draw each curve's predicted mean as a dashed line. This needs a linear
-            method on a quadratic loss; a warning says why a curve has none.
+            method on a quadratic loss. Other strongly convex runs with full batches get
+            a proved bound as a dotted line. A warning says why a curve has neither.
     """
 
     xscale: _Scale = "auto"

@@ -1,10 +1,12 @@
-"""The predicted curves that ``compare --theory`` draws next to the measured ones."""
+"""The predictions and proved bounds that ``compare --theory`` draws next to runs."""
 
 import dataclasses
+import itertools
 import math
 import re
+import textwrap
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -14,10 +16,14 @@ from bagua_jax.experiments._reports.time_and_bytes.costs import Aligned
 from bagua_jax.experiments.config import _caches
 from bagua_jax.experiments.config.messages import ConfigError
 
+if TYPE_CHECKING:
+    from bagua_jax.experiments.runs._proved import Proved
+
 MEASURED = {"linestyle": "-", "linewidth": 2.4, "alpha": 0.4}
 """The look of a run's curve, on which its dashes must be visible."""
 
 _DASHED = {"linestyle": (0, (3, 1.5)), "linewidth": 1.0, "zorder": 3}
+_DOTTED = {"linestyle": (0, (1, 1.2)), "linewidth": 1.4, "zorder": 3}
 _CONSENSUS = "consensus/distance_sq"
 _DISTANCE = "eval/distance_to_optimum"
 _ERROR_BARS = 12
@@ -51,6 +57,7 @@ class Line:
         rounding: where the run levels off while the theory falls on; 0 if it does not.
         compute: the precision of the run.
         rare: ``None`` if the seeds follow the line.
+        proved: ``None`` for a prediction; otherwise the line is this upper bound.
     """
 
     steps: np.ndarray
@@ -59,6 +66,7 @@ class Line:
     rounding: float
     compute: str
     rare: RareEvents | None
+    proved: "Proved | None" = None
 
     def ceiling(self, layout: Layout) -> float:
         """Return the height at which a figure ends the line, to keep runs readable."""
@@ -90,11 +98,51 @@ def of(setting: Aligned, key: str) -> Line | str:
 def _line(setting: Aligned, key: str) -> Line:
     from bagua_jax.experiments.runs import _theory
 
+    try:
+        records = _theory.of(setting.runs)
+    except ConfigError as unpredicted:
+        try:
+            _theory.require_covered(setting.runs[0])
+        except ValueError:  # a bound would be refused for the same reason
+            raise unpredicted from None
+        try:
+            return _bound(setting, key)
+        except ConfigError as unproved:
+            raise ConfigError(f"{unpredicted}\n{unproved}") from None
+    return _prediction(setting, key, records)
+
+
+def _bound(setting: Aligned, key: str) -> Line:
+    from bagua_jax.experiments.runs import _proved
+
+    first = setting.runs[0]
+    proved = _proved.of(setting.runs)
+    if key not in proved.records[0]:
+        known = [x.removeprefix("eval/") for x in proved.records[0] if "/" in x]
+        raise ConfigError(
+            f"{first.label} has no proved bound of {key.removeprefix('eval/')}. Choose "
+            f"{' or '.join(known)} as the metric."
+        )
+    recorded = [set(costs.curve(run, key)[0]) for run in setting.runs]
+    records = [x for x in proved.records if all(x["step"] in own for own in recorded)]
+    return Line(
+        steps=np.array([x["step"] for x in records]),
+        values=np.array([x[key] for x in records]),
+        errors=None,
+        rounding=proved.rounding.get(key, 0.0),
+        compute=first.run.compute,
+        rare=None,
+        proved=proved,
+    )
+
+
+def _prediction(setting: Aligned, key: str, records: list[dict[str, Any]]) -> Line:
+    from bagua_jax.experiments.runs import _theory
+
     first = setting.runs[0]
     is_consensus = key == "eval/consensus_distance_sq"
     is_consensus &= "method/consensus_distance_sq" not in first.summary
     name = _CONSENSUS if is_consensus else key
-    records = _theory.of(setting.runs)
     if name not in records[0]:
         known = [x for x in records[0] if "/" in x and not x.endswith(_theory.ERROR)]
         known = [re.sub("eval/|/.*", "", x) for x in known]
@@ -184,7 +232,7 @@ def draw(
     (kept,) = np.nonzero(at > 0 if is_log else at >= 0)
     ceiling = line.ceiling(layout)
     x, y, exits = _below(ceiling, at[kept], line.values[kept])
-    panel.plot(x, y, color=color, **_DASHED)
+    panel.plot(x, y, color=color, **_DOTTED if line.proved else _DASHED)
     if len(exits):
         panel.plot(exits, [ceiling] * len(exits), "^", color=color, markersize=4)
     if line.errors is not None:
@@ -212,8 +260,11 @@ def _below(
 
 
 def explain(panel: Any, lines: Sequence[Line], layout: Layout) -> None:
-    """Add the one entry of the legend, and say why runs leave their lines."""
-    panel.plot([], [], color="black", label="theory", **_DASHED)
+    """Add a legend's entry for each kind of line, and say why runs leave them."""
+    if not all(line.proved for line in lines):
+        panel.plot([], [], color="black", label="theory", **_DASHED)
+    if any(line.proved for line in lines):
+        panel.plot([], [], color="black", label="proved bound", **_DOTTED)
     said = []
     if rare := [line.rare.predicted for line in lines if line.rare]:
         said.append(f"rare draws lift the true mean to {max(rare):.2g}")
@@ -225,7 +276,9 @@ def explain(panel: Any, lines: Sequence[Line], layout: Layout) -> None:
 
 
 def notes(lines: dict[str, Line], layout: Layout) -> Iterator[str]:
-    """Yield sentences on estimates, rare events and rounding of lines, by name."""
+    """Yield sentences on bounds, estimates, rare events and rounding, by name."""
+    if bounds := {name: x.proved for name, x in lines.items() if x.proved}:
+        yield _assumptions(bounds)
     if estimates := [name for name, x in lines.items() if x.errors is not None]:
         yield (
             f"The theory of {' and of '.join(estimates)} is an estimate from samples "
@@ -246,15 +299,41 @@ def notes(lines: dict[str, Line], layout: Layout) -> Iterator[str]:
             "have missed carry most of it. With a smaller learning rate or a larger "
             f"batch they matter less.{cut * is_cut}"
         )
-    for compute in "float32", "float64":
+    for compute, is_proved in itertools.product(("float32", "float64"), (False, True)):
         levels = [
             f"{name} at {line.rounding:.0e}"
             for name, line in lines.items()
-            if line.compute == compute and line.shows_rounding(layout)
+            if (line.compute, bool(line.proved)) == (compute, is_proved)
+            and line.shows_rounding(layout)
         ]
         if levels:
             cure = " Use compute: float64 to see more." * (compute == "float32")
-            yield (
-                f"Rounding to {compute} stops {' and '.join(levels)}, where the theory "
-                f"goes on falling.{cure}"
-            )
+            line = "the bound levels off" if is_proved else "the theory goes on falling"
+            stops = f"Rounding to {compute} stops {' and '.join(levels)}"
+            yield f"{stops}, where {line}.{cure}"
+
+
+def _assumptions(bounds: dict[str, "Proved"]) -> str:
+    """List what the bounds assume; each sentence once, with the lines that need it."""
+
+    def span(values: Sequence[float]) -> str:
+        return " to ".join(
+            dict.fromkeys(f"{x:.3g}" for x in (min(values), max(values)))
+        )
+
+    problems = [each for proved in bounds.values() for each in proved.problems]
+    smoothness = span([each.smoothness for each in problems])
+    mu = span([each.strong_convexity for each in problems])
+    said = [
+        "gradients and arithmetic are exact",
+        f"each worker's loss is L-smooth and mu-strongly convex, with L = {smoothness} "
+        f"and mu = {mu}",
+    ]
+    users: dict[str, list[str]] = {}
+    for name, proved in bounds.items():
+        for assumption in proved.assumptions:
+            users.setdefault(assumption, []).append(name)
+    said += [f"{' and '.join(names)}: {text}" for text, names in users.items()]
+    items = (textwrap.fill(f"- {text}", 88, subsequent_indent="  ") for text in said)
+    lead = "A dotted line is a proved upper bound, and not a prediction. Assumptions:"
+    return "\n".join([lead, *items])

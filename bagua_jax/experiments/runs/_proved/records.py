@@ -1,0 +1,102 @@
+"""Turn a bound on the distance into a run's metrics, and hold them against the run.
+
+The proof assumes exact arithmetic, and it trusts what a task and a compressor state of
+themselves. A run that rounding stops above its bound raises that bound. A run that is
+above it by more has broken an assumption, and is refused.
+"""
+
+import math
+import warnings
+from collections.abc import Callable
+
+import jax
+import numpy as np
+
+from bagua_jax.experiments._data.feed import Feed
+from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.runs._proved.losses import Losses, Metric
+from bagua_jax.experiments.runs._theory import Records
+from bagua_jax.experiments.runs._training import float64, needs
+from bagua_jax.experiments.tasks import Task
+from bagua_jax.theory._bounds.proof import Bound
+
+BROKEN = (
+    "so an assumption is false. Check that a custom loss is quadratic everywhere, and "
+    "test a custom compressor with bagua_jax.testing.check_compressor"
+)
+
+# By Markov's inequality, a random distance is k times its bound at most once in k^2.
+_UNLIKELY = 10
+_IMPOSSIBLE = 1000
+_UNREPORTED_SHIFT = 1e-9  # a proof does not state a smaller one
+
+
+def of(
+    metrics: Records, losses: Losses, bound: Bound, precision: Callable[[], float]
+) -> tuple[Records, dict[str, float]]:
+    """Return the bound at the start and at a run's evaluations.
+
+    ``precision`` is called only if the run is above it; see :func:`precision_of`. The
+    second result has the level at which rounding stops each metric, if it does.
+
+    Raises:
+        ValueError: if the run is above the bound by more than rounding can explain.
+    """
+    first = next(iter(losses.metrics))
+    evaluated = {0: {}} | {x["step"]: x for x in metrics if first in x}
+    steps = np.array([*evaluated])
+    distances = math.sqrt(bound.constant) * np.exp(-bound.speed * steps / 2)
+    columns = {}
+    rounding = {}
+    for key, metric in losses.metrics.items():
+        # Roots of a gap add up like distances.
+        falling = metric.slope * distances
+        roots = metric.offset + falling
+        values = np.array([abs(x.get(key) or 0.0) for x in evaluated.values()])
+        excess = values ** (1 / metric.power) - roots
+        is_above = excess > bound.is_random * _UNLIKELY * falling
+        if is_above.any():
+            is_explained = excess <= _rounding(
+                steps, metric, losses, bound, precision()
+            )
+            is_far = excess > bound.is_random * _IMPOSSIBLE * falling
+            for k in np.flatnonzero(is_far & ~is_explained)[:1]:
+                proved = roots[k] ** metric.power
+                raise ValueError(
+                    f"its {key.removeprefix('eval/')} is {values[k]:.3g} at step "
+                    f"{steps[k]:,}, and the proof gives {proved:.3g}, {BROKEN}"
+                )
+            allowance = excess.max(where=is_above & is_explained, initial=0)
+            roots = roots + 2 * allowance
+            if allowance > metric.offset * losses.has_other_optimum:
+                rounding[key] = float(allowance**metric.power)
+        columns[key] = roots**metric.power
+    records = [
+        {"step": step} | {key: float(x[k]) for key, x in columns.items()}
+        for k, step in enumerate(evaluated)
+    ]
+    return records, rounding
+
+
+def precision_of(run: Run, task: Task, batches: Feed, losses: Losses) -> float:
+    """Return the relative rounding error of the narrowest floats of a run's step."""
+    leaves = jax.tree.leaves(needs.model_shapes(run, task))
+    is_single = losses.is_single or any(x.dtype != np.float64 for x in leaves)
+    with warnings.catch_warnings(action="ignore"):  # the run has shown them
+        is_single = is_single or float64.narrow_parts(run, task, batches.whole())
+    return float(np.finfo(np.float32 if is_single else np.float64).eps)
+
+
+def _rounding(
+    steps: np.ndarray, metric: Metric, losses: Losses, bound: Bound, precision: float
+) -> np.ndarray:
+    """Estimate generously what rounding can add to a metric's root after some steps."""
+    _, smoothness, mu, _ = losses.problems
+    size = math.sqrt(losses.start.optimum) + math.sqrt(bound.constant)
+    spread = math.sqrt(losses.start.gradients) * smoothness / mu
+    # Errors of the model decay at the rate. Those of a conserved sum add up for ever.
+    of_model = 4 * np.minimum(steps + 1, 1 + 2 / bound.speed) * size
+    distance = precision * (of_model + steps * spread)
+    distance += 4 * max(bound.shift, _UNREPORTED_SHIFT) * (size + spread)
+    of_difference = math.sqrt(16 * precision * losses.size) * (metric.power == 2)
+    return metric.slope * distance + of_difference

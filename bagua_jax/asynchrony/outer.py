@@ -14,9 +14,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+from jax.sharding import NamedSharding, PartitionSpec
 
 from bagua_jax._internal import precision
+from bagua_jax._internal.mesh_axes import with_auto_axes
 from bagua_jax._internal.system import heap
 from bagua_jax.averaging import Averaging, merge
 from bagua_jax.compressors import numerics
@@ -129,7 +130,7 @@ class OuterSteps:
         )
         self._init = exchange.init
         self._nbytes, self._unreleased = sum(x.nbytes for x in jax.tree.leaves(part)), 0
-        part, number = _with_auto_axes(part), jax.ShapeDtypeStruct((), np.int32)
+        part, number = with_auto_axes(part), jax.ShapeDtypeStruct((), np.int32)
         model = jax.eval_shape(start, part).model
         unsent = jax.eval_shape(exchange.init, model)
         args = model, part, unsent, number, number, number
@@ -139,7 +140,7 @@ class OuterSteps:
 
     def start(self, part: Any) -> Outer:
         """Make the first outer model, and the state of its optimizer."""
-        return self._start(_with_auto_axes(part))
+        return self._start(with_auto_axes(part))
 
     def compile(self, part: Any, mixing: float) -> None:
         """Run one exchange locally, so that no later step waits for compilation."""
@@ -187,7 +188,7 @@ class OuterSteps:
             The arrays to send, and the new ``Unsent`` state.
         """
         message, unsent = self._offer(
-            outer.model, _with_auto_axes(own), unsent[:2], step, exchanges, learner
+            outer.model, with_auto_axes(own), unsent[:2], step, exchanges, learner
         )
         return jax.tree.leaves(message), unsent
 
@@ -197,7 +198,7 @@ class OuterSteps:
         The results are the leaves of ``outer.model - own`` plus the residual, and an
         empty ``Unsent`` state.
         """
-        move, *norms = self._rest(outer.model, _with_auto_axes(own), unsent.errors)
+        move, *norms = self._rest(outer.model, with_auto_axes(own), unsent.errors)
         return jax.tree.leaves(move), Unsent(None, (), *norms)
 
     def merge(
@@ -242,7 +243,7 @@ class OuterSteps:
 
         The result has new buffers, so the next local step may donate them.
         """
-        like = _with_auto_axes(own)
+        like = with_auto_axes(own)
         if mixing:
             new = self._blend(like, outer.model, mixing)
         else:  # also works if the learner's own parameters are no longer finite
@@ -309,20 +310,3 @@ def _shardings(tree: Any) -> Any:
     mesh = next((x.mesh for x in places if isinstance(x, NamedSharding)), None)
     whole = None if mesh is None else NamedSharding(mesh, PartitionSpec())
     return jax.tree.map(lambda x: place(x) or whole, tree)
-
-
-def _with_auto_axes(tree: Any) -> Any:
-    """Make mesh axes automatic, because codecs slice vectors that are sharded."""
-
-    def one(x):
-        sharding = getattr(x, "sharding", None)
-        if not isinstance(sharding, NamedSharding):
-            return x
-        mesh = sharding.mesh
-        if not isinstance(mesh, Mesh) or AxisType.Explicit not in mesh.axis_types:
-            return x
-        types = (AxisType.Auto,) * len(mesh.axis_names)
-        mesh = Mesh(mesh.devices, mesh.axis_names, axis_types=types)
-        return jax.device_put(x, NamedSharding(mesh, sharding.spec))
-
-    return jax.tree.map(one, tree)

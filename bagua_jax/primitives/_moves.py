@@ -8,8 +8,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.sharding import PartitionSpec as P
 
+from bagua_jax._internal import mesh_axes
 from bagua_jax._internal.replication import axis_size, inside_shard_map, worker_key
 from bagua_jax.compressors import Compressor
 from bagua_jax.compressors._sending import as_sent
@@ -92,21 +92,12 @@ def _send(
     move, compressor, key = moves[0], compressors[0], keys[0]
     if compressor is None:
         return move.send(x)
-    send = functools.partial(_send_payloads, move, compressor)
-    explicit = jax.sharding.get_abstract_mesh().explicit_axes
-    if not explicit:
-        return send(x, key)
-    # Each device compresses the shard that it holds, as if all axes were mapped.
-    spec = jax.typeof(x).sharding.spec
-    dividing = tuple(jax.tree.leaves(tuple(spec)))
 
-    def send_shard(x, key):
-        return send(
-            x, key if key is None or not dividing else worker_key(key, dividing)
-        )
+    def send(shard, dividing, key):
+        own = key if key is None or not dividing else worker_key(key, dividing)
+        return _send_payloads(move, compressor, shard, own)
 
-    specs = {"in_specs": (spec, P()), "out_specs": spec}
-    return jax.shard_map(send_shard, axis_names=set(explicit), **specs)(x, key)
+    return mesh_axes.on_each_shard(send, x, key)
 
 
 def _send_payloads(

@@ -14,7 +14,7 @@ from jax import lax
 from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
-from bagua_jax._internal import link_notes
+from bagua_jax._internal import link_notes, mesh_axes
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
@@ -63,7 +63,7 @@ def _instead(
         uses_gloo()
         and all(map(inside_shard_map, axis_names(axis)))
         and lax.axis_size(axis) == 2
-        and not jax.sharding.get_abstract_mesh().explicit_axes  # x would lose them
+        and not any(mesh_axes.typed_layout(x))  # x would lose these axes
         and x.dtype.name in _DTYPES
         and x.size * x.dtype.itemsize >= _LEAST_BYTES
     ):

@@ -7,10 +7,9 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import buckets
-from bagua_jax._internal import checks, replication
+from bagua_jax._internal import checks, mesh_axes, replication
 from bagua_jax._internal.extra_args import wrapped
 from bagua_jax._internal.replication import AxisName
-from bagua_jax._internal.workarounds import unit_axes
 from bagua_jax.training.loops import shape_of
 
 __all__ = ["flattened"]
@@ -91,10 +90,11 @@ def flattened(
         # the last to the first.
         return None if tree is None else plan.pack(tree)[::-1]
 
+    @mesh_axes.init_on_any_mesh
     def init_fn(params):
-        return tx.init(pack(plan_of(params), unit_axes.removed(params)))
+        return tx.init(pack(plan_of(params), params))
 
-    @unit_axes.hidden
+    @mesh_axes.on_any_mesh
     def update_fn(updates, state, params=None, **extra_args):
         checks.require_floats(updates, "flattened")
         types = set(replication.leaf_types(updates, axis_name))

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches
-from bagua_jax._internal import checks, precision, replication
+from bagua_jax._internal import checks, mesh_axes, precision, replication
 from bagua_jax._internal.in_optax import per_worker
 from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._internal.replication import AxisName
@@ -239,7 +239,7 @@ def accumulate(
             return tx.update(averaged, results[1], params, **extra_args)
 
         types = jax.eval_shape(step, (None, state.inner_state))[0]
-        nothing = jax.tree.map(_zeros_of_type, types)
+        nothing = jax.tree.map(mesh_axes.zeros_like, types)
         results = replication.vary_like(nothing, types), state.inner_state
         if every_k == 1 and not may_flush:
             new_updates, inner_state = step(results)
@@ -260,13 +260,6 @@ def accumulate(
         )
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
-
-
-def _zeros_of_type(like: jax.ShapeDtypeStruct) -> jax.Array:
-    """Make zeros that are sharded over the explicit axes of a type."""
-    is_explicit = bool(jax.sharding.get_abstract_mesh().explicit_axes)
-    sharding = like.sharding if is_explicit else None
-    return jnp.zeros(like.shape, like.dtype, out_sharding=sharding)
 
 
 def _weight_of(updates: optax.Updates, given: Any) -> jax.Array:

@@ -15,10 +15,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal import one_copy, plain_means, traits
+from bagua_jax._internal import mesh_axes, one_copy, plain_means, traits
 from bagua_jax._internal.in_optax import injection, place, templates
 from bagua_jax._internal.jaxprs import forms
-from bagua_jax._internal.workarounds import flax_keys, unit_axes
+from bagua_jax._internal.workarounds import flax_keys
 
 _SCOPE = "algorithm."  # of an update's operations; profiles show it
 
@@ -89,7 +89,7 @@ def _fitted_update(update: Any, algorithm: place.Algorithm, /, *args, **kwargs) 
         if place.check(algorithm, updates) and algorithm.placement == "weight":
             scope += f"/{MISPLACED}"
     with jax.named_scope(scope):
-        return unit_axes.hidden(update)(*args, **kwargs)
+        return mesh_axes.on_any_mesh(update)(*args, **kwargs)
 
 
 def _nothing(updates: Any, algorithm: place.Algorithm) -> Any:

@@ -28,6 +28,9 @@ ALIASES = _names("copy name")
 IDENTITIES = PLACEMENTS | ALIASES | _names("optimization_barrier stage stop_gradient")
 """They keep every bit."""
 
+BARRIER = "sharding_barrier"
+"""Our own identity, of ``workarounds.propagation``."""
+
 RETYPINGS = _names("pvary")
 """They keep every bit, and let the type vary between workers."""
 
@@ -104,7 +107,8 @@ SILENT = RETYPINGS | {"axis_index"}
 
 def is_identity(eqn: Any) -> bool:
     """Return whether output i of an equation is its input i, bit for bit."""
-    return eqn.primitive.name in IDENTITIES or forms.label(eqn) is not None
+    name = eqn.primitive.name
+    return name in IDENTITIES or name == BARRIER or forms.label(eqn) is not None
 
 
 def is_copy(eqn: Any) -> bool:

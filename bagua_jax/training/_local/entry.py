@@ -119,10 +119,6 @@ def local_training(
         the shards, and for experts, put the workers on a mesh axis that the step does
         not name.
 
-        **If a worker has two mesh axes,** XLA can abort (``Check failed:
-        partition_group_list``) on ``table[tokens]`` with a table that is sharded over
-        both. Use ``jax.nn.one_hot(tokens, len(table)) @ table`` instead.
-
         **Running statistics** of the type ``nnx.BatchStat`` are averaged without the
         outer optimizer and without compression. ``eager_diloco`` leaves them to each
         worker. To exchange those of linen, select ``(s.params, s.batch_stats)``, and

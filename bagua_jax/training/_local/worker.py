@@ -1,9 +1,9 @@
 """Run a traced step as one worker, on that worker's devices only.
 
-Three things change, and every other equation runs as it was traced: shardings lose the
-workers' axis, a ``shard_map`` runs all its shards inside the worker, and random draws
-fold in the worker's index. The step is differentiated already, so nothing here needs a
-rule for derivatives.
+Four things change, and every other equation runs as it was traced: shardings lose the
+workers' axis, a ``shard_map`` runs all its shards inside the worker, random draws fold
+in the worker's index, and :mod:`.lookups` divides some gathers itself. The step is
+differentiated already, so nothing here needs a rule for derivatives.
 """
 
 import contextlib
@@ -16,9 +16,9 @@ import numpy as np
 from jax import lax
 from jax.sharding import NamedSharding
 
-from bagua_jax._internal import jaxprs
+from bagua_jax._internal import jaxprs, mesh_axes
 from bagua_jax._internal.jaxprs import forms, kinds
-from bagua_jax.training._local import inner_maps
+from bagua_jax.training._local import inner_maps, lookups
 from bagua_jax.training._local.analysis.marks import Flow
 from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.checks import forks
@@ -72,6 +72,8 @@ class Worker:
             if _is_on_mesh(params.get(key)):
                 params[key] = None
         params = eqn.primitive.get_bind_params(params)
+        if lookups.may_abort(eqn):
+            return [lookups.run(eqn, xs, params)]
 
         def bind(*xs):
             return eqn.primitive.bind(*xs, **params)
@@ -124,7 +126,7 @@ def _as_traced_here(eqn: Any) -> Iterator[None]:
 def _without_mesh(x: Any) -> Any:
     """Copy a constant whose type names explicit axes; a shard_map cannot capture it."""
     mesh = jax.typeof(x).sharding.mesh if isinstance(x, jax.Array) else None
-    if mesh is None or not mesh.explicit_axes:
+    if mesh is None or not mesh_axes.is_explicit(mesh):
         return x
     if not trees.is_key(x):
         return np.asarray(x)

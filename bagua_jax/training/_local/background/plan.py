@@ -29,8 +29,8 @@ from bagua_jax.training._local.background import graph
 from bagua_jax.training._local.background.counting import Counters, is_countable
 from bagua_jax.training._local.background.graph import DEVICE, HOST, MESSAGE, Value
 from bagua_jax.training._local.state import by_node
-from bagua_jax.training._local.state.exchange import Slot
 from bagua_jax.training._local.state.layout import Arrays, Layout
+from bagua_jax.training._per_worker.slots import Slot
 
 _OTHER = {DEVICE: HOST, HOST: DEVICE}
 _SPARE_BYTES = 2**10  # for scalars of the state that a merge reads

@@ -4,7 +4,7 @@ import contextlib
 import functools
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -21,21 +21,9 @@ from bagua_jax.primitives import _whole_leaves
 from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.checks import algorithm_checks
 from bagua_jax.training._local.state import by_node
-from bagua_jax.training._per_worker import mapping, meshes
+from bagua_jax.training._per_worker import mapping, meshes, slots
+from bagua_jax.training._per_worker.slots import Slot
 from bagua_jax.training.workers import Workers
-
-
-class Slot(NamedTuple):
-    """The layout of an array of all devices that run the algorithm."""
-
-    spec: P
-    leading: int  # number of added dimensions: one for workers, one for shards
-    is_of_node: bool = False  # whether the devices of a node share one row outside
-
-    @property
-    def outside(self) -> P:
-        """The spec of the array in the workers' state."""
-        return P(self.spec[0][0], *self.spec[1:]) if self.is_of_node else self.spec
 
 
 class Exchange:
@@ -113,8 +101,8 @@ class Exchange:
 
     def update(self, before: list, after: list, state: list) -> tuple[list, list]:
         """Exchange parameters that a local step has changed; also return the state."""
-        slots = self.param_slots, self.param_slots, self.slots
-        return self.mapped(self.on_peer, slots, slots[1:])(before, after, state)
+        inputs = self.param_slots, self.param_slots, self.slots
+        return self.mapped(self.on_peer, inputs, inputs[1:])(before, after, state)
 
     def on_peer(self, before: list, after: list, state: list) -> tuple[list, list]:
         """Compute :meth:`update` on one device, from its shards."""
@@ -165,9 +153,8 @@ class Exchange:
                     break
             algorithm_checks.require_own_updates(updates, self.peers)
             leaves, self.structure = jax.tree.flatten_with_path(state)
-            models = list(
-                zip(jax.tree.leaves_with_path(params), self._inner, strict=True)
-            )
+            pairs = zip(jax.tree.leaves_with_path(params), self._inner, strict=True)
+            models = [slots.Shard(path, p.shape, spec) for (path, p), spec in pairs]
             self.slots = [self._slot(path, x, models) for path, x in leaves]
             self._key_kinds = [
                 jax.random.key_impl(x) if trees.is_key(x) else None for _, x in leaves
@@ -188,48 +175,28 @@ class Exchange:
         axes = [axis for axis in mesh.axis_names if axis not in for_whole_leaves]
         algorithm_checks.require_axes(traced.jaxpr, axes, self.peers)
 
-    def _slot(self, path: tuple, x: jax.Array, models: list) -> Slot:
+    def _slot(self, path: tuple, x: jax.Array, params: list[slots.Shard]) -> Slot:
         axes, workers = primitives.varying_axes(x), set(self.peers.axes)
-        shards = tuple(sorted(axes - workers))
-        leading: list[Any] = [self.peers.axis_name] if axes & workers else []
-        for (tail, p), spec in models if shards else ():
-            is_like = path[len(path) - len(tail) :] == tail and x.shape == p.shape
-            if is_like and primitives.varying_axes(p) - workers == set(shards):
-                return Slot(P(*leading, *spec), len(leading))  # such as the outer model
-        leading += [shards] if shards else []  # such as the state of a compressor
-        return Slot(P(*leading), len(leading))
+        rows = self.peers.axis_name if axes & workers else None
+        return slots.slot_of(path, x.shape, tuple(sorted(axes - workers)), params, rows)
 
     def mapped(self, fn: Callable[..., Any], inputs: tuple, outputs: Any) -> Callable:
         """Map a function of lists of arrays over all devices, given their slots."""
 
-        def each(f, slots, *arrays):
-            return jax.tree.map(
-                f, slots, *arrays, is_leaf=lambda s: isinstance(s, Slot)
-            )
-
-        in_specs, out_specs = each(lambda slot: slot.spec, (inputs, outputs))
-
         def simulated(*args):
-            return mapping.run(
-                self.peers, fn, args, jax.tree.leaves(in_specs), out_specs
-            )
+            ins, outs = slots.each(lambda slot: slot.spec, (inputs, outputs))
+            return mapping.run(self.peers, fn, args, jax.tree.leaves(ins), outs)
 
         def on_device(*args):
-            args = each(lambda s, x: x.reshape(x.shape[s.leading :]), inputs, args)
             with self._on_nodes():
-                out = fn(*args)
-            return each(
-                lambda s, x: x.reshape((1,) * s.leading + x.shape), outputs, out
-            )
+                return fn(*args)
 
         def run(*args):
             on_peers = simulated
             if self.peers.mesh is not None:
-                on_peers = jax.shard_map(
-                    on_device, in_specs=in_specs, out_specs=out_specs
-                )
-            results = on_peers(*each(self._to_peers, inputs, args))
-            return each(self._from_peers, outputs, results)
+                on_peers = slots.on_devices(on_device, inputs, outputs)
+            results = on_peers(*slots.each(self._to_peers, inputs, args))
+            return slots.each(self._from_peers, outputs, results)
 
         return run
 

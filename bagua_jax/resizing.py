@@ -149,10 +149,13 @@ def resize(
             f"{type(like).__name__}. Put them into one tuple."
         )
     specs, like = added_fields.match(specs, state), added_fields.match(like, state)
-    placed_like, like = like, jax.tree.map(_fetch_if_distributed, like)
+    is_large = lambda x: hasattr(x, "_resizes_on_host")  # noqa: E731
+    on_host = any(map(is_large, jax.tree.leaves(state, is_leaf=is_large)))
+    read = _to_host if on_host else _fetch_if_distributed
+    placed_like, like = like, jax.tree.map(read, like)
     if specs is None:
         specs = _specs_by_shapes(state, like, workers, nodes)
-    params, *rest = _wrap_leaves(state, specs, nodes, frozenset(gone))
+    params, *rest = _wrap_leaves(state, specs, nodes, frozenset(gone), on_host)
     common_model = next((m for m in map(_find_model_rule, rest) if m is not None), None)
     model = params if common_model is None else common_model(params)
     new_params = mean(model, workers)
@@ -317,6 +320,16 @@ def _fetch_if_distributed(x: Any) -> Any:
     return jnp.asarray(processes.fetch(x))
 
 
+def _to_host(x: Any) -> Any:
+    """Copy an array to NumPy; keys only leave their mesh."""
+    if not isinstance(x, jax.Array):
+        return x
+    if jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
+        data = _to_host(jax.random.key_data(x))
+        return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
+    return np.asarray(x if x.is_fully_addressable else processes.fetch(x))
+
+
 def spread(x: Any, like: Any) -> Any:
     """Shard an array like ``like``, if that spans several processes."""
     if isinstance(x, jax.ShapeDtypeStruct):
@@ -348,7 +361,11 @@ def _specs_by_shapes(state: Any, like: Any, workers: int, nodes: int | None) -> 
 
 
 def _wrap_leaves(
-    state: tuple[Any, ...], specs: Any, nodes: int | None, gone: frozenset[int]
+    state: tuple[Any, ...],
+    specs: Any,
+    nodes: int | None,
+    gone: frozenset[int],
+    on_host: bool,
 ) -> Any:
     """Convert every array to a :class:`Leaf`."""
     paths, structure = jax.tree_util.tree_flatten_with_path(state)
@@ -361,7 +378,10 @@ def _wrap_leaves(
     leaves = []
     for (path, value), spec in zip(paths, kinds, strict=True):
         name = jax.tree_util.keystr(path)
-        value, devices = jnp.asarray(_fetch_if_distributed(value)), 1
+        value = _to_host(value) if on_host else _fetch_if_distributed(value)
+        if not (on_host and isinstance(value, np.ndarray)):
+            value = jnp.asarray(value)
+        devices = 1
         if any(isinstance(entry, tuple) and len(entry) > 1 for entry in spec):
             if not nodes or value.shape[0] % nodes:
                 raise ValueError(
@@ -375,9 +395,12 @@ def _wrap_leaves(
         lost = tuple(sorted(gone)) if stacked else ()
         if lost:
             _check_lost_workers(lost, value.shape[0])
-            if not jnp.issubdtype(value.dtype, jax.dtypes.prng_key):
+            if isinstance(value, np.ndarray):
+                value = value.copy()
+                value[list(lost)] = 0
+            elif not jnp.issubdtype(value.dtype, jax.dtypes.prng_key):
                 value = value.at[np.array(lost)].set(0)
-        leaves.append(Leaf(value, stacked, name, devices, lost))
+        leaves.append(Leaf(value, stacked, name, devices, lost))  # type: ignore[arg-type]
     sizes = {leaf.name: leaf.value.shape[0] for leaf in leaves if leaf.stacked}
     if len(set(sizes.values())) > 1:
         raise ValueError(f"resize: leaves have different numbers of workers: {sizes}.")

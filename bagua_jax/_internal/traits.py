@@ -17,10 +17,17 @@ class Traits(NamedTuple):
     Attributes:
         is_linear: whether a factor of the gradients is the same factor of the result.
         hides_nothing: whether its result is only finite if all workers' gradients are.
+        stays_finite: whether its result and state are finite if no gradient exceeds
+            ``LARGEST``.
     """
 
     is_linear: bool = False
     hides_nothing: bool = False
+    stays_finite: bool = False
+
+
+LARGEST = 2.0**50
+"""Sums, and sums of squares, of many such numbers are still finite in float32."""
 
 
 # By identity, because a user's function need not be hashable.

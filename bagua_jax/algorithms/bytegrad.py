@@ -124,6 +124,6 @@ def bytegrad(
         return mean, ByteGradState(error)
 
     tx = gradients.transform(caller, init, step, axis_name, bucket_bytes)
-    tx = traits.declare(tx, traits.Traits(hides_nothing=True))
+    tx = traits.declare(tx, traits.Traits(hides_nothing=True, stays_finite=True))
     shared_range = bucket_bytes if error_feedback == "none" and block is None else 0
     return plain_means.declare(tx, plain_means.share_of(compressor), shared_range)

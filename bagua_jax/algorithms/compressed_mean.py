@@ -207,6 +207,9 @@ def _transform(
     tx = gradients.transform(caller, init, step, axis_name, bucket_bytes)
     if aggregator is not None or compatibility.is_stateful(compressor):
         return tx
-    if is_cast(compressor):
-        tx = traits.declare(tx, traits.Traits(hides_nothing=True))
+    facts = compressor.facts
+    has_bound = facts.delta is not None or facts.max_error is not None
+    is_bounded = has_bound and not facts.assumes and facts.range is None
+    own = traits.Traits(hides_nothing=is_cast(compressor), stays_finite=is_bounded)
+    tx = traits.declare(tx, own)
     return plain_means.declare(tx, plain_means.share_of(compressor))

@@ -307,7 +307,7 @@ def powersgd(
         return structure.unflatten(mean), PowerSGDState(count, bases, errors)
 
     tx = gradients.transform(caller, init, step, axis_name)
-    return traits.declare(tx, traits.Traits(hides_nothing=True))
+    return traits.declare(tx, traits.Traits(hides_nothing=True, stays_finite=True))
 
 
 def _unit_columns(right: jax.Array, old: jax.Array) -> jax.Array:

@@ -1,5 +1,6 @@
 """Exchange sharded parameters shard by shard, without gathering them."""
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -7,15 +8,20 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import checks
+from bagua_jax._internal import checks, mesh_axes
 from bagua_jax._internal.extra_args import on_parts
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax.training._exchange import trees
+from bagua_jax.training._per_worker.slots import Slot
+from bagua_jax.training._shards import groups, states, wrapper
+from bagua_jax.training._shards.groups import Group
+from bagua_jax.training._shards.states import Shards
 
 __all__ = ["ShardedState", "sharded", "state_specs"]
 
 
 class ShardedState(NamedTuple):
-    """State of :func:`sharded`."""
+    """State of :func:`sharded` with ``num_shards``."""
 
     shards: Any  # state for the sharded leaves, stacked over the shards: [m, ...]
     whole: Any  # state for the leaves that are replicated over a worker's devices
@@ -27,50 +33,54 @@ def sharded(
     specs: Any,
     *,
     shard_axis: str = "model",
-    num_shards: int,
+    num_shards: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Exchange each shard of the parameters between the devices that hold it.
 
-    A worker may be a group of m devices that share its parameters (tensor parallelism
-    or FSDP). The mesh then has the workers' axis and ``shard_axis``, which
-    ``shard_map(axis_names={"workers"})`` leaves to GSPMD. An algorithm that flattens
-    parameters into vectors would make GSPMD gather them first. This wrapper runs it in
-    a nested ``shard_map`` over ``shard_axis``, with the parameters' own specs: each
-    device exchanges its shard with the same shard of the other workers, and nothing is
-    gathered.
+    A worker may be a group of devices that share its parameters (tensor parallelism or
+    FSDP). An algorithm that flattens parameters into vectors would make XLA gather
+    them, and each device would keep error feedback for the whole model. With this
+    wrapper each device exchanges its shard with the same shard of the other workers,
+    and holds only that shard's state. It works in a chain, as ``exchange=``, and in
+    :func:`bagua_jax.spread`; ``local_training`` does the same by itself.
 
     .. math::
         u^{(k)} = \mathrm{tx}\big(g^{(k)}\big),\quad k = 1..m,\qquad
         u^{\mathrm{whole}} = \mathrm{tx}\big(g^{\mathrm{whole}}\big)
 
     Here g is the gradient and u the update. ``tx`` sees each shard k as a separate
-    tree, and all leaves that are not sharded as one more tree ("whole"). If the mesh
-    does not have the axis (in simulation, or without sharding), the same shards are
-    processed one after the other, with equal results.
+    tree. Leaves that other axes shard, or none ("whole"), are separate trees, too. In
+    simulation the same shards are processed one after the other, with equal results.
 
     Args:
         tx: any of our transforms, with the workers' ``axis_name``, or a chain of them.
             Leave transforms that need the whole tree outside, such as a clip by global
-            norm.
-        specs: the parameters' ``PartitionSpec``s, a tree or a prefix of one. Each names
-            ``shard_axis`` for at most one dimension, and no other axis.
-        shard_axis: the mesh axis over which a worker's parameters are sharded.
-        num_shards: m, the size of this axis; must divide each sharded dimension.
+            norm. Put :func:`bagua_jax.stacked` inside.
+        specs: the parameters' ``NamedSharding``s, a tree or a prefix of one, with any
+            axes except the workers'. With ``num_shards``, their ``PartitionSpec``s;
+            each names ``shard_axis`` for at most one dimension, and no other axis.
+        shard_axis: with ``num_shards``, the mesh axis that shards the parameters.
+        num_shards: m, the size of this axis. The results are the same, but
+            ``exchange_state`` and ``spread`` make the state of all shards on each
+            device, so prefer shardings.
 
     Returns:
         A transform whose updates are sharded as the parameters are.
 
     Raises:
-        ValueError: if a spec names another axis, or ``shard_axis`` twice; if m does not
-            divide a dimension; or if the mesh's axis has another size.
+        TypeError: if there is neither a ``NamedSharding`` nor ``num_shards``.
+        ValueError: if a parameter is sharded over the workers' own axis; if the shards
+            do not divide a dimension; if the mesh's axes have other sizes; or if a
+            state was made for other shards.
 
     Communication:
-        Each device sends the messages of ``tx`` for a tree of 1/m the size. Each device
-        of a worker also sends the messages of ``tx`` for the leaves that are not
-        sharded. Nothing is sent over ``shard_axis``.
+        Each device sends the messages of ``tx`` for its shards, and for the leaves that
+        are not sharded. Nothing is sent inside a worker.
 
     State:
-        That of ``tx``, once for each shard and once for the other leaves.
+        That of ``tx``, once for each shard. With shardings, an array like a parameter
+        has the parameter's shape and sharding, and others have a row for each shard.
+        It resumes on any number of workers, but only with the same shards.
 
     Theory:
         The results equal those of ``tx`` without sharding if ``tx`` works element by
@@ -78,33 +88,45 @@ def sharded(
         compressor gets each shard as a separate vector or matrix, so its constants hold
         for d/m elements. ``powersgd`` approximates each shard of a matrix; without this
         wrapper, GSPMD computes the same as on one device, and sums the small factors
-        over ``shard_axis``.
+        inside the worker.
 
     Example (two shards of a matrix, in simulation):
         >>> from bagua_jax.algorithms import gradient_allreduce
-        >>> tx = sharded(gradient_allreduce(axis_name="workers"),
-        ...              {"w": P(None, "model"), "b": P()}, num_shards=2)
+        >>> mesh = jax.sharding.AbstractMesh((2, 2), ("workers", "model"))
+        >>> shardings = {"w": jax.NamedSharding(mesh, P(None, "model")),
+        ...              "b": jax.NamedSharding(mesh, P())}
+        >>> tx = sharded(gradient_allreduce(axis_name="workers"), shardings)
         >>> grads = {"w": jnp.arange(8.0).reshape(2, 1, 4), "b": jnp.ones((2, 3))}
         >>> step = lambda g: tx.update(g, tx.init(g))[0]
         >>> jax.vmap(step, axis_name="workers")(grads)["w"][0].tolist()
         [[2.0, 3.0, 4.0, 5.0]]
     """
+    if num_shards is None:
+        if wrapper.mesh_of(specs) is None:
+            raise TypeError(
+                "sharded: specs has no NamedSharding, so the size of the axis is "
+                "unknown. Pass jax.tree.map(lambda x: x.sharding, params), or "
+                "num_shards."
+            )
+        return wrapper.wrap(tx, specs)
     checks.require_at_least(
         "sharded", "num_shards", num_shards, 1, "It is the size of shard_axis."
     )
     tx = optax.with_extra_args_support(tx)
 
-    def dimensions(tree) -> list[int | None]:
-        """Return the sharded dimension of each leaf, or None."""
+    def groups_of(tree) -> tuple[Group, Group]:
+        """Return the group of the sharded leaves, and that of the others."""
         full = jax.tree.broadcast(specs, tree, is_leaf=lambda s: isinstance(s, P))
         flat = jax.tree.leaves(full, is_leaf=lambda s: isinstance(s, P))
         leaves = jax.tree_util.tree_leaves_with_path(tree)
-        return [
-            dimension_of(jax.tree_util.keystr(path), jnp.shape(leaf), spec)
+        found = [
+            checked(jax.tree_util.keystr(path), jnp.shape(leaf), spec)
             for (path, leaf), spec in zip(leaves, flat, strict=True)
         ]
+        others = tuple(P() if spec is None else None for spec in found)
+        return Group((shard_axis,), (num_shards,), tuple(found)), Group((), (), others)
 
-    def dimension_of(name: str, shape: tuple[int, ...], spec: P) -> int | None:
+    def checked(name: str, shape: tuple[int, ...], spec: P) -> P | None:
         named = [d for d, axis in enumerate(spec) if axis is not None]
         if not named:
             return None
@@ -115,88 +137,54 @@ def sharded(
                 f"{num_shards} divides; got {spec} for '{name}' of shape {shape}. Use "
                 "P() for that leaf, or pad it."
             )
-        return named[0]
+        return spec
 
-    def select(tree, wanted: bool):
-        """Keep the sharded (if ``wanted``) or unsharded leaves; others become None."""
-        leaves, structure = jax.tree.flatten(tree)
-        kept = [
-            leaf if (dim is not None) == wanted else None
-            for leaf, dim in zip(leaves, dimensions(tree), strict=True)
-        ]
-        return jax.tree.unflatten(structure, kept)
-
-    def map_sharded(fn, tree):
-        """Apply fn(leaf, dimension) to sharded leaves; replace the others by None."""
-        leaves, structure = jax.tree.flatten(tree)
-        found = dimensions(tree)
-        pairs = zip(leaves, found, strict=True)
-        return jax.tree.unflatten(
-            structure, [None if d is None else fn(x, d) for x, d in pairs]
-        )
-
-    def shard(tree, k: int):
-        def take(x, dim):
-            size = x.shape[dim] // num_shards
-            return jax.lax.slice_in_dim(x, k * size, (k + 1) * size, axis=dim)
-
-        return map_sharded(take, tree)
-
-    def init_fn(params):
-        states = [tx.init(shard(params, k)) for k in range(num_shards)]
-        return ShardedState(_stack_states(states), tx.init(select(params, False)))
-
-    def update_fn(updates, state, params=None, **extra_args):
-        inner = on_parts(tx, extra_args, "sharded")
-        whole, whole_state = select(updates, False), state.whole
-        if jax.tree.leaves(whole):
-            own = None if params is None else select(params, False)
-            whole, whole_state = inner(whole, whole_state, own)
-
-        parts, shard_states = select(updates, True), state.shards
-        if jax.tree.leaves(parts):
-            own = None if params is None else select(params, True)
-            parts, shard_states = _update_shards(
-                inner, parts, shard_states, own, updates
-            )
-
-        merged = jax.tree.map(
-            lambda _, a, b: a if b is None else b, updates, whole, parts
-        )
-        return merged, ShardedState(shard_states, whole_state)
-
-    def _update_shards(inner, parts, states, params, like):
-        sizes = dict(jax.sharding.get_abstract_mesh().shape)
-        if shard_axis not in sizes:
-            done = []
-            for k in range(num_shards):
-                state = jax.tree.map(lambda x, k=k: x[k], states)
-                own = None if params is None else shard(params, k)
-                done.append(inner(shard(parts, k), state, own))
-            news = [new for new, _ in done]
-            join = lambda dim, *pieces: jnp.concatenate(pieces, axis=dim)  # noqa: E731
-            dims = map_sharded(lambda _, dim: dim, like)
-            return jax.tree.map(join, dims, *news), _stack_states([s for _, s in done])
-        if sizes[shard_axis] != num_shards:
+    def place() -> dict[str, Any]:
+        """Return where the shards are, as ``Group.mapped`` takes it."""
+        mesh = jax.sharding.get_abstract_mesh()
+        if shard_axis not in mesh.shape:
+            return {}
+        if mesh.shape[shard_axis] != num_shards:
             raise ValueError(
                 f"sharded: num_shards must be the size of the mesh's axis "
-                f"{shard_axis!r}, which is {sizes[shard_axis]}; got {num_shards}."
+                f"{shard_axis!r}, which is {mesh.shape[shard_axis]}; got {num_shards}."
             )
+        return {"mesh": mesh, "axes": [shard_axis]}
 
-        def body(parts, states, params):
-            new, states = inner(parts, jax.tree.map(lambda x: x[0], states), params)
-            return new, jax.tree.map(lambda x: x[None], states)
+    def init_fn(params):
+        group, others = groups_of(params)
+        shards, _ = groups.init(tx, group, group.select(params), stacks_all=True)
+        return ShardedState(shards, tx.init(others.select(params)))
 
-        placed = map_sharded(lambda _, dim: P(*(None,) * dim, shard_axis), like)
-        stacked = jax.tree.map(lambda _: P(shard_axis), states)
-        return jax.shard_map(
-            body,
-            in_specs=(placed, stacked, None if params is None else placed),
-            out_specs=(placed, stacked),
-            axis_names={shard_axis},
-        )(parts, states, params)
+    def update_fn(updates, state, params=None, **extra_args):
+        step = on_parts(tx, extra_args, "sharded")
+        group, others = groups_of(updates)
+        whole, whole_state = others.select(updates), state.whole
+        if others.param_slots:
+            whole, whole_state = step(whole, whole_state, others.select(params))
+        parts, shards = group.select(updates), state.shards
+        if group.param_slots:
+            rows = [Slot(P(shard_axis), 1)] * len(jax.tree.leaves(shards))
+            args = parts, shards, group.select(params)
+            parts, shards = groups.update(step, group, rows, args, **place())
+        merged = groups.merged(updates, (group, others), (parts, whole))
+        return merged, ShardedState(shards, whole_state)
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _update_of(tx: Any, state: Any) -> Callable[..., Any]:
+    """Return the ``update`` that a wrapper of a step calls, given its state.
+
+    That of :func:`sharded` places its arrays as the parameters are, and the model
+    should follow it. Any other one must keep its shardings to itself.
+    """
+    return tx.update if _is_in(state) else mesh_axes.on_any_mesh(tx.update)
+
+
+def _is_in(state: Any) -> bool:
+    """Return whether an optimizer's state has one of :func:`sharded`."""
+    return any(isinstance(x, ShardedState | Shards) for x in trees.nodes(state))
 
 
 def state_specs(
@@ -214,10 +202,9 @@ def state_specs(
         shard_axis: as for :func:`sharded`.
 
     Returns:
-        A spec for each leaf: ``P(shard_axis)`` for the states of shards in
-        :func:`sharded`, and ``P()`` for leaves that match no parameter. Pass them to
-        ``planning.lower`` as ``shard_specs``, or to ``jax.device_put`` in a
-        ``NamedSharding``.
+        A spec for each leaf: the states of :func:`sharded` get their own, and leaves
+        that match no parameter get ``P()``. Pass them to ``planning.lower`` as
+        ``shard_specs``, or to ``jax.device_put`` in a ``NamedSharding``.
 
     Example:
         >>> import optax
@@ -239,6 +226,8 @@ def state_specs(
     ]
 
     def spec_of(path, leaf):
+        if isinstance(leaf, Shards):
+            return jax.tree.structure(leaf).unflatten(states.specs_of(leaf))
         if isinstance(leaf, ShardedState):
             return ShardedState(
                 jax.tree.map(lambda _: P(shard_axis), leaf.shards),
@@ -250,9 +239,5 @@ def state_specs(
         return P()
 
     return jax.tree_util.tree_map_with_path(
-        spec_of, state, is_leaf=lambda x: isinstance(x, ShardedState)
+        spec_of, state, is_leaf=lambda x: isinstance(x, ShardedState | Shards)
     )
-
-
-def _stack_states(states: list[Any]) -> Any:
-    return jax.tree.map(lambda *leaves: jnp.stack(leaves), *states)

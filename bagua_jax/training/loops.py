@@ -13,7 +13,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
-from bagua_jax._internal import remainders, replication, structures
+from bagua_jax._internal import mesh_axes, remainders, replication, structures
 from bagua_jax._internal.jaxprs import collectives
 from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.training._per_worker import (
@@ -473,13 +473,13 @@ def _shardings_at_home(
         pinned: as in :func:`_pin_shardings`, or ``None``.
         results: the types of the step's results.
     """
-    home = workers.home
+    home, _ = workers._in_users_program
     has_shards = home.size > workers.num_workers
 
     def of_state(old, spec, pin=()):
         if pin == () and has_shards and np.ndim(old):
             return None
-        new = NamedSharding(home, spec if pin == () else pin.spec)
+        new = meshes.sharding_on(home, spec if pin == () else pin.spec, workers.mesh)
         given = getattr(old, "sharding", None)
         if isinstance(given, NamedSharding) and given.mesh == home:
             return given if given.is_equivalent_to(new, old.ndim) else None
@@ -527,7 +527,7 @@ def _map_state(fn: Callable[[Any, Any], Any], out: Any, state: Any, other: Any) 
 
 def _keeping_unit_axes(workers: Any, program: Callable[..., Any]) -> Any:
     """Keep explicit axes of size 1 in the state's types; XLA's shardings lack them."""
-    if not workers._is_explicit() or 1 not in workers.home.axis_sizes:
+    if not mesh_axes.is_explicit(workers.home) or 1 not in workers.home.axis_sizes:
         return program
 
     @functools.wraps(program)

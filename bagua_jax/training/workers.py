@@ -9,11 +9,10 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.core import Tracer
-from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding
+from jax.sharding import AbstractMesh, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import warning
+from bagua_jax._internal import mesh_axes, warning
 from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.primitives import AxisName
 from bagua_jax.training import loops
@@ -24,6 +23,7 @@ from bagua_jax.training._per_worker.specs import (
     batch_axis,
     broadcast,
     flat_specs,
+    mesh_spec,
 )
 
 __all__ = ["Workers", "make_mesh"]
@@ -74,6 +74,8 @@ class Workers:
     _source: tuple[Mesh | AbstractMesh, tuple[str, ...]] | None = dataclasses.field(
         default=None, repr=False
     )
+    # `mesh` with the kinds of the user's axes, if these are reshaped and explicit.
+    _typed: Mesh | AbstractMesh | None = dataclasses.field(default=None, repr=False)
 
     @classmethod
     def simulate(
@@ -169,11 +171,11 @@ class Workers:
                 different ways. All other axes are left to GSPMD: each worker is then a
                 group of devices, and its arrays keep their sharding over them.
             joined: joins the two axes into one of this name, for a batch that is
-                sharded over both, such as ``P(("replica", "data"))``. The mesh must
-                have ``Auto`` axes. ``None`` confirms that two axes are a hierarchy.
+                sharded over both, such as ``P(("replica", "data"))``. ``None`` confirms
+                that two axes are a hierarchy.
             nodes: splits one axis into the hierarchy ``("node", "local")``, for an axis
-                whose consecutive devices fill this many nodes. The mesh must have
-                ``Auto`` axes. For ``exchange=`` of :func:`bagua_jax.value_and_grad`.
+                whose consecutive devices fill this many nodes. For ``exchange=`` of
+                :func:`bagua_jax.value_and_grad`.
 
         Raises:
             ValueError: if an axis is not in the mesh, or if axes cannot be joined or
@@ -199,13 +201,19 @@ class Workers:
                 f"or two of them; got axis_name={axis_name!r} and a mesh with the axes "
                 f"{tuple(sizes)}."
             )
+
+        def on_reshaped(own, shape, axis_name):
+            home, typed = (mesh, own) if mesh_axes.is_explicit(mesh) else (None, None)
+            auto = mesh_axes.auto_mesh(own)
+            return cls(shape, axis_name, auto, home, (mesh, names), typed)
+
         if isinstance(joined, str) and nodes is None:
             one = meshes.join_axes(mesh, names, joined)
-            return cls((one.shape[joined],), joined, one, _source=(mesh, names))
+            return on_reshaped(one, (one.shape[joined],), joined)
         if nodes is not None:
             two = meshes.split_axis(mesh, names, nodes)
             shape = two.shape["node"], two.shape["local"]
-            return cls(shape, ("node", "local"), two, _source=(mesh, names))
+            return on_reshaped(two, shape, ("node", "local"))
         if joined is _NOT_PASSED and len(names) == 2 and names != ("node", "local"):
             warning.warn(
                 f"Workers.on: the two axes {names} are read as a hierarchy: nodes, and "
@@ -217,7 +225,7 @@ class Workers:
         shape, axis_name = _parse_shape_and_axis(
             "Workers.on", tuple(sizes[name] for name in names), axis_name
         )
-        return cls(shape, axis_name, meshes.auto_mesh(mesh), mesh)
+        return cls(shape, axis_name, mesh_axes.auto_mesh(mesh), mesh)
 
     @classmethod
     def abstract(
@@ -312,12 +320,7 @@ class Workers:
         """Put row k of an array [n, ...] on worker k; other axes keep their spec."""
         if not isinstance(self.mesh, Mesh):
             return x
-        if self.home is not None and self._is_explicit():
-            spec = P(self.axis_name, *jax.typeof(x).sharding.spec[1:])
-            return jax.reshard(x, NamedSharding(self.home, spec))
-        free = [P.UNCONSTRAINED] * (x.ndim - 1) if isinstance(x, Tracer) else []
-        sharding = NamedSharding(self.mesh, P(self.axis_name, *free))
-        return jax.lax.with_sharding_constraint(x, sharding)
+        return mesh_axes.on_workers(x, *self._in_users_program)
 
     def program(
         self, fn: Callable[..., Any], in_specs: Any, out_specs: Any
@@ -333,30 +336,51 @@ class Workers:
             A function like that of :meth:`spmd`, which can also be called inside
             ``jax.jit``.
         """
-        inside = self
-        if self._is_explicit():  # arrays inside the user's jit are on the user's mesh
-            inside = dataclasses.replace(self, mesh=self.home)
 
         def run(workers, *args):
             specs = flat_specs(self, args, in_specs, "Workers.program")
-            if workers is not self and 1 in self.shape:  # types may lack such an axis
+            if workers is not self:
                 leaves, structure = jax.tree.flatten(args)
-                args = structure.unflatten(
-                    self.place(x) if spec == self.spec else x
-                    for x, spec in zip(leaves, specs, strict=True)
-                )
+                args = structure.unflatten(map(workers._entering, leaves, specs))
             fitted = lambda *args: added_fields.match(fn(*args), out_specs)  # noqa: E731
             return mapping.run(workers, fitted, args, specs, out_specs)
 
         compiled = meshes.jit(self, functools.partial(run, self))
+        users, _ = self._in_users_program
 
         def call(*args):
-            return run(inside, *args) if meshes.is_traced(args) else compiled(*args)
+            if not meshes.is_traced(args):
+                return compiled(*args)
+            if users is self.mesh:
+                return run(self, *args)
+            # Arrays inside the user's jit are on the user's mesh.
+            out = run(dataclasses.replace(self, mesh=self._typed_mesh), *args)
+            is_ours = jax.sharding.get_abstract_mesh().shape == self._typed_mesh.shape
+            return out if is_ours else mesh_axes.moved_to(out, users)
 
         return call
 
-    def _is_explicit(self) -> bool:
-        return self.home is not None and AxisType.Explicit in self.home.axis_types
+    @property
+    def _in_users_program(self) -> tuple[Any, tuple[str, ...]]:
+        """The mesh of the arrays in a program of the user, and the workers' axes."""
+        if self._source is not None:
+            return self._source
+        return self.home if mesh_axes.is_explicit(self.home) else self.mesh, self.axes
+
+    @property
+    def _typed_mesh(self) -> Any:
+        """The workers' mesh, with the kinds of the user's axes."""
+        if self._source is not None:
+            return self._typed or self.mesh
+        return self._in_users_program[0]
+
+    def _entering(self, x: Any, spec: P | str) -> Any:
+        """Give an argument of :meth:`program` the type that its spec asks for."""
+        mesh: Any = self.mesh
+        if not mesh_axes.is_explicit(mesh):
+            return x
+        layout = mesh_axes.to_layout(mesh_spec(self, spec))
+        return mesh_axes.retyped(x, mesh, layout, self.axes)
 
     def rows(self, x: jax.Array) -> np.ndarray:
         """Copy the rows of this process's workers to the host.
@@ -511,7 +535,7 @@ class Workers:
             init_args,
             inputs,
             in_specs,
-            self.home is not None if flat is None else flat,
+            bool(self.home and not self._source) if flat is None else flat,
             donate,
             "Workers.loop",
         )

@@ -346,5 +346,4 @@ def test_a_pair_of_axes_warns_that_it_means_a_hierarchy(devices):
     with pytest.raises(ValueError, match="needs adjacent axes"):
         Workers.on(mesh, ("data", "replica"), joined="data")
     mesh = grid("Explicit", (2, 2), ("replica", "data"))
-    with pytest.raises(ValueError, match="needs a mesh with Auto axes"):
-        Workers.on(mesh, ("replica", "data"), joined="data")
+    assert Workers.on(mesh, ("replica", "data"), joined="data").shape == (4,)

@@ -20,7 +20,8 @@ from jax.interpreters import ad, batching, mlir
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import warning
-from bagua_jax.training._exchange.grid import Grid, Layout, Rows
+from bagua_jax._internal.mesh_axes import Layout, to_spec
+from bagua_jax.training._exchange.grid import Grid, Rows
 
 _Judge = Callable[[int, Layout], str | None]
 
@@ -194,13 +195,27 @@ def expect_layouts(
     return _expect(grid, params, judge)[0]
 
 
-def expect_stacked(grid: Grid, state: dict[str, Any], caller: str) -> dict[str, Any]:
-    """Warn if the state of an exchange does not have row k on worker k."""
+def expect_stacked(
+    grid: Grid, state: dict[str, Any], inner: Mapping[str, P], caller: str
+) -> dict[str, Any]:
+    """Warn if the state of an exchange does not have row k on worker k.
+
+    The arrays in ``inner`` must also have these specs inside of a worker.
+    """
     names = list(state)
 
     def judge(i, layout):
-        if layout[:1] == grid.layout(P(grid.axes)):
+        wanted = grid.layout(P(grid.axes, *inner.get(names[i], ())))
+        if grid.layout(to_spec(layout), len(wanted))[: len(wanted)] == wanted:
             return None
+        if inner:
+            return (
+                f"{caller}: the state {names[i]!r} is sharded as {_written(layout)}, "
+                f"and not as {_written(wanted)}, so devices hold the state of others, "
+                "and gather it on every step. Keep the shardings that exchange_state "
+                "gave it, jax.tree.map(lambda x: x.sharding, state), also in the "
+                "in_shardings and out_shardings of the step and when you restore it."
+            )
         return (
             f"{caller}: the state {names[i]!r} is sharded as {_written(layout)}, so "
             "devices hold the state of other workers, and gather it on every step. "

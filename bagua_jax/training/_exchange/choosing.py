@@ -9,11 +9,12 @@ import jax.numpy as jnp
 
 from bagua_jax._internal import plain_means, warning
 from bagua_jax._internal.jaxprs import forms, kinds
+from bagua_jax._internal.mesh_axes import Layout
 from bagua_jax.compressors import Compressor
 from bagua_jax.training._exchange import idle_state
 from bagua_jax.training._exchange.crossings import GRADIENTS, Crossings, Traffic
 from bagua_jax.training._exchange.dimensions import shape_of
-from bagua_jax.training._exchange.grid import Grid, Layout
+from bagua_jax.training._exchange.grid import Grid
 from bagua_jax.training._exchange.values import Gradient, Terms, Value, union
 
 EIGHT_BITS = 0.27

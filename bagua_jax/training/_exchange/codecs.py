@@ -8,7 +8,6 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import jax
@@ -16,17 +15,17 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from bagua_jax._internal import jaxprs
+from bagua_jax._internal import jaxprs, mesh_axes
+from bagua_jax._internal.mesh_axes import Layout, to_layout, to_spec
 from bagua_jax._internal.workarounds import ties
 from bagua_jax._internal.workarounds.fusion import materialize
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _sharded
 from bagua_jax.primitives.payloads import narrow
-from bagua_jax.training._exchange.grid import Grid, Layout, Rows, to_layout, to_spec
+from bagua_jax.training._exchange.grid import Grid, Rows
 from bagua_jax.training._exchange.pipeline import messages
 from bagua_jax.training._exchange.values import Terms
 from bagua_jax.training._exchange.weights import Weight
-from bagua_jax.training._per_worker import meshes
 
 SCOPE = "bagua_exchange"
 """The name of the scope around our collectives, in profiles and in the HLO."""
@@ -184,8 +183,25 @@ class Codecs:
 
         parts = list(map(self._waiting, terms, layouts))
         with jax.named_scope(SCOPE):
-            sums = messages.message(messages.SEND, send, parts)
+            sums = messages.message(messages.SEND, self._by_nodes(send), parts)
         return list(map(Terms.with_rest, terms, sums, likes))
+
+    def _by_nodes(self, communicate: Callable[..., Any]) -> Callable[..., Any]:
+        """Run a message on the mesh in which ``nodes=`` has split the workers' axis."""
+        users: Any = self.grid.mesh
+        split: Any = self.grid.with_nodes()[0].mesh
+        # Without need set no mesh, or checkify fails.
+        is_set = not jax.sharding.get_abstract_mesh().empty
+        if split is users or not (is_set or mesh_axes.is_explicit(users)):
+            return communicate
+
+        def on_split_mesh(places, *arrays):
+            arrays = mesh_axes.moved_to(arrays, split)
+            with mesh_axes.tracing_on(split.abstract_mesh):
+                results = communicate(places, *arrays)
+            return mesh_axes.moved_to(results, users)
+
+        return on_split_mesh
 
     def _waiting(self, terms: Terms, layout: Layout) -> jax.Array:
         """Return the parts of a gradient, sharded as their message will read them."""
@@ -239,7 +255,7 @@ class Codecs:
             return [form.join(grid, x, True) for form, x in pairs], *tokens
 
         with jax.named_scope(SCOPE):
-            whole = messages.message(messages.FETCH, fetch, xs)
+            whole = messages.message(messages.FETCH, self._by_nodes(fetch), xs)
         return [
             jnp.transpose(x, np.argsort(order).tolist())
             for x, order in zip(whole, orders, strict=True)
@@ -359,16 +375,13 @@ def _on_workers(
 
     if grid.mesh is not None:
         in_specs, out_specs = list(map(to_spec, ins)), list(map(to_spec, outs))
-        # `nodes=` splits the user's mesh. Without need set none, or checkify fails.
-        is_set = not jax.sharding.get_abstract_mesh().empty
-        with meshes.tracing_on(grid.mesh.abstract_mesh) if is_set else nullcontext():
-            return jax.shard_map(
-                messages.with_tokens(on_worker),
-                mesh=grid.mesh,
-                in_specs=(in_specs, jax.P()),
-                out_specs=(out_specs, jax.P(), jax.P()),
-                check_vma=False,
-            )(arrays, gates)
+        return jax.shard_map(
+            messages.with_tokens(on_worker),
+            mesh=grid.mesh,
+            in_specs=(in_specs, jax.P()),
+            out_specs=(out_specs, jax.P(), jax.P()),
+            check_vma=False,
+        )(arrays, gates)
 
     def simulated():
         own = list(arrays)

@@ -13,9 +13,10 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.mesh_axes import Layout
 from bagua_jax.training._exchange import dimensions, sums
 from bagua_jax.training._exchange.crossings import bytes_of, exact
-from bagua_jax.training._exchange.grid import Layout, Rows
+from bagua_jax.training._exchange.grid import Rows
 from bagua_jax.training._exchange.interpreter import Interpreter
 from bagua_jax.training._exchange.values import Value, barrier, common_kind, union
 

@@ -1,5 +1,6 @@
 """Wrap a gradient function, so that it exchanges its gradients."""
 
+import contextlib
 import dataclasses
 import functools
 import itertools
@@ -16,10 +17,12 @@ from jax import lax
 from jax.core import Tracer
 
 from bagua_jax import buckets
-from bagua_jax._internal import debugging, plain_means, warning
+from bagua_jax._internal import debugging, mesh_axes, plain_means, warning
 from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.mesh_axes import Layout
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.primitives import _encoding
+from bagua_jax.training import sharding
 from bagua_jax.training._exchange import (
     arguments,
     choosing,
@@ -33,12 +36,12 @@ from bagua_jax.training._exchange import (
     trees,
 )
 from bagua_jax.training._exchange.gradient import Call
-from bagua_jax.training._exchange.grid import Grid, Layout
+from bagua_jax.training._exchange.grid import Grid
 from bagua_jax.training._exchange.sums import is_inexact
 from bagua_jax.training._exchange.values import Gradient
-from bagua_jax.training._per_worker import meshes
+from bagua_jax.training._per_worker import mapping, meshes
 from bagua_jax.training._per_worker.specs import shape_of
-from bagua_jax.training.sharding import ShardedState
+from bagua_jax.training._shards import states
 from bagua_jax.training.workers import Workers
 
 _QUERIES_AND_KEYS = [  # as in query, q_proj, to_q, wq, qkv and c_attn
@@ -177,13 +180,19 @@ def _make(
     def run(grad_fn, params, /, *args, **kwargs):
         _require_global_view(grid, caller)
         arrays = trees.trained(params)
+        types = jax.tree.map(shape_of, trees.without_variables(arrays))  # no tracers
+        first = _first_state(grid, exchange, types)
+        wrapped = _wrapped_layouts(grid, first, types)
         layouts, gathers = _layouts(grid, arrays, shardings, caller), None
+        if wrapped and shardings is None:
+            layouts = wrapped
         if gather_weights is not None:
             gathers = trees.compressors_of(arrays, gather_weights, caller)
             if grid.size(grid.far) > 1:
                 _require_sharded(grid, layouts, caller)
-        types = jax.tree.map(shape_of, trees.without_variables(arrays))  # no tracers
-        complain = functools.partial(_complain, grid, exchange, layouts, types)
+        complain = functools.partial(_of_algorithm, grid, first, wrapped)
+        if price.codec:
+            complain = functools.partial(_of_compressor, layouts)
         call = Call(grad_fn, params, args, kwargs, batch, batch_spec, caller)
         traced = gradient.trace(call, grid, layouts, complain, gathers)
         _check_unreduced(grid, traced, caller)
@@ -245,7 +254,7 @@ def _make(
 
 def _check_unreduced(grid: Grid, traced: gradient.Traced, caller: str) -> None:
     """Warn if the function defers its sums over the workers by JAX's types."""
-    if grid.n == 1 or not grid.workers._is_explicit():
+    if grid.n == 1 or not mesh_axes.is_explicit(grid.mesh):
         return
     outer = traced.closed.jaxpr.eqns
     eqns = itertools.chain(outer, *map(forms.equations_in, outer))
@@ -402,28 +411,71 @@ def _require_sharded(grid: Grid, layouts: Sequence[Layout], caller: str) -> None
         )
 
 
-def _complain(
-    grid: Grid, exchange: Any, layouts: list[Layout], params: Any, i: int, real: Layout
+def _first_state(grid: Grid, exchange: Any, params: Any) -> Any:
+    """Return the types of an algorithm's state, if a worker has several devices."""
+    if (
+        isinstance(exchange, Compressor)
+        or grid.mesh is None
+        or grid.mesh.size == grid.n
+    ):
+        return None
+    specs = [jax.P()] * len(jax.tree.leaves(params))
+    # The trace of the exchange raises these again, if they concern what it gets.
+    with contextlib.suppress(AttributeError, TypeError, ValueError):
+        return mapping.trace(grid.workers, exchange.init, (params,), specs).types
+
+
+def _wrapped_layouts(grid: Grid, state: Any, params: Any) -> list[Layout] | None:
+    """Return the layouts that ``sharded`` was given, if it has all parameters."""
+    specs = {k: x for p in states.plans_in(state) for k, x in p.param_specs.items()}
+    names = trees.names(params)
+    if not specs or not specs.keys() >= set(names):
+        return None
+    return [grid.layout(specs[name]) for name in names]
+
+
+def _of_compressor(layouts: list[Layout], i: int, real: Layout) -> str | None:
+    """Explain what the real layout of parameter i costs, if another was assumed."""
+    if [*filter(None, real)] == [*filter(None, layouts[i])]:
+        return None
+    return (
+        "The exchange assumed another sharding, so it sends more than it needs to. "
+        "Pass shardings=jax.tree.map(lambda x: x.sharding, params), made outside "
+        "of jit."
+    )
+
+
+def _of_algorithm(
+    grid: Grid, state: Any, wrapped: list[Layout] | None, i: int, real: Layout
 ) -> str | None:
-    """Explain what the real layout of parameter i costs, if the exchange ignores it."""
-    if isinstance(exchange, Compressor):
-        if [*filter(None, real)] == [*filter(None, layouts[i])]:
-            return None
-        return (
-            "The exchange assumed another sharding, so it sends more than it needs to. "
-            "Pass shardings=jax.tree.map(lambda x: x.sharding, params), made outside "
-            "of jit."
-        )
+    """Explain what the real layout of parameter i costs, if an algorithm ignores it."""
     if not any(real):
         return None
-    if not grid.has_workers(real):
-        state = jax.eval_shape(exchange.init, params)
-        if any(isinstance(node, ShardedState) for node in trees.nodes(state)):
+    if wrapped and not grid.has_workers(real):
+        if real + ((),) * (len(wrapped[i]) - len(real)) == wrapped[i]:
             return None
+        return (
+            "bagua_jax.sharded was given another sharding, so each step moves its "
+            "gradient. Pass it jax.tree.map(lambda x: x.sharding, params)."
+        )
+    if not grid.has_workers(real) and sharding._is_in(state):
+        return None
+    codec = (
+        "A compressor follows the shardings: exchange=blockwise(8, 128, "
+        "keep_zero=True), shardings=param_shardings."
+    )
+    outer, wrapper = grid.axes[0], ""
+    if not any(outer in axes for axes in real):
+        wrapper = (
+            "Let each device exchange its own shards: algorithm = "
+            "bagua_jax.sharded(algorithm, param_shardings)"
+        )
+        if grid.has_workers(real):
+            wrapper += f", with Workers.on(mesh, {outer!r}) and axis_name={outer!r}"
+        wrapper += ". "
     return (
         "An algorithm compresses whole gradients, so each device holds and sends all "
-        "of them. A compressor follows the shardings: exchange=blockwise(8, 128, "
-        "keep_zero=True), shardings=param_shardings."
+        f"of them. {wrapper}{codec}"
     )
 
 

@@ -10,6 +10,7 @@ import numpy as np
 from jax.core import eval_jaxpr
 
 from bagua_jax._internal.jaxprs.forms import Body
+from bagua_jax._internal.mesh_axes import Layout
 from bagua_jax._internal.plain_means import share_of
 from bagua_jax.compressors import Compressor
 from bagua_jax.training._exchange import (
@@ -21,7 +22,7 @@ from bagua_jax.training._exchange import (
     trees,
 )
 from bagua_jax.training._exchange.codecs import Codecs
-from bagua_jax.training._exchange.grid import Grid, Layout, Rows
+from bagua_jax.training._exchange.grid import Grid, Rows
 from bagua_jax.training._exchange.interpreter import Interpreter
 from bagua_jax.training._exchange.sums import Sums
 from bagua_jax.training._exchange.values import Gradient, Terms, Value, union

@@ -8,16 +8,14 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax import lax
 from jax.core import AbstractValue
-from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding
+from jax.sharding import AbstractMesh, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from bagua_jax._internal import mesh_axes
+from bagua_jax._internal.mesh_axes import Layout, to_layout, to_spec
 from bagua_jax.training._per_worker import meshes
 from bagua_jax.training.workers import Workers
-
-Layout = tuple[tuple[str, ...], ...]
-"""For each dimension of an array, the mesh axes that shard it, outermost first."""
 
 
 class Rows(NamedTuple):
@@ -33,21 +31,6 @@ class Rows(NamedTuple):
     blocks: int = 1
 
 
-def to_spec(layout: Layout) -> P:
-    """Write a layout as a ``PartitionSpec``."""
-    return P(*(axes or None for axes in layout))
-
-
-def to_layout(sharding: Any, ndim: int = 0) -> Layout:
-    """Read a sharding or a spec with all of its axes; anything else is replicated."""
-    spec = getattr(sharding, "spec", sharding)
-    found = []
-    for entry in spec.partitions if isinstance(spec, P) else ():
-        axes = entry if isinstance(entry, tuple) else (entry,)
-        found.append(tuple(a for a in axes if a not in (None, P.UNCONSTRAINED)))
-    return (*found, *[()] * (ndim - len(found)))
-
-
 def in_mesh_of(x: Any) -> contextlib.AbstractContextManager:
     """Work on an array, or a type, that a part with other types of axes has made."""
     aval = x if isinstance(x, AbstractValue) else jax.typeof(x)
@@ -58,12 +41,17 @@ def in_mesh_of(x: Any) -> contextlib.AbstractContextManager:
     return jax.sharding.use_abstract_mesh(mesh)
 
 
-def for_this_mesh(x: Any) -> Any:
-    """Retype a scalar that a part with other types of axes has made."""
-    own, context = jax.typeof(x).sharding.mesh, jax.sharding.get_abstract_mesh()
-    if own.empty or own.explicit_axes == context.explicit_axes:
+def for_this_mesh(x: Any, reader: Any = None) -> Any:
+    """Retype a scalar that a part with other types of axes has made.
+
+    If no mesh is set, it gets that of ``reader``, the array that it will meet.
+    """
+    own, wanted = jax.typeof(x).sharding.mesh, jax.sharding.get_abstract_mesh()
+    if wanted.empty and reader is not None:
+        wanted = jax.typeof(reader).sharding.mesh
+    if own.empty or wanted.empty or own.explicit_axes == wanted.explicit_axes:
         return x
-    return jax.reshard(x, NamedSharding(context, P()))
+    return mesh_axes.retyped(x, wanted)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -87,10 +75,10 @@ class Grid:
     def of(cls, workers: Workers) -> "Grid":
         """Describe workers; raise ``ValueError`` if they share devices."""
         meshes.require_own_devices(workers, "a step on the global batch")
+        mesh, axes = workers._in_users_program
         if workers._source is not None:
-            return cls(workers, *workers._source, ())
-        mesh = workers.home if workers._is_explicit() else workers.mesh
-        return cls(workers, mesh, workers.axes[:1], workers.axes[1:])
+            return cls(workers, mesh, axes, ())
+        return cls(workers, mesh, axes[:1], axes[1:])
 
     def as_in(self, context: AbstractMesh) -> "Grid":
         """Return the grid in a part of the program with other types of axes.
@@ -109,7 +97,9 @@ class Grid:
         if len(workers.axes) <= len(self.axes):
             return self, layout
         split = lambda a: workers.axes if a in self.axes else (a,)  # noqa: E731
-        grid = Grid(workers, workers.mesh, workers.axes[:1], workers.axes[1:])
+        is_typed = mesh_axes.is_explicit(self.mesh)
+        mesh = workers._typed_mesh if is_typed else workers.mesh
+        grid = Grid(workers, mesh, workers.axes[:1], workers.axes[1:])
         return grid, tuple(sum(map(split, axes), ()) for axes in layout)
 
     @property
@@ -132,10 +122,7 @@ class Grid:
     @property
     def is_explicit(self) -> bool:
         """Whether the types of arrays say how they are sharded over the workers."""
-        if self.mesh is None:
-            return False
-        types = dict(zip(self.mesh.axis_names, self.mesh.axis_types or (), strict=True))
-        return types[self.axes[0]] == AxisType.Explicit
+        return self.mesh is not None and self.axes[0] in self.explicit()
 
     def size(self, axes: tuple[str, ...]) -> int:
         """Return the number of devices along some axes."""
@@ -157,7 +144,7 @@ class Grid:
 
     def without_workers(self, layout: Layout) -> Layout:
         """Return the layout of an array that each worker has in full."""
-        return tuple(tuple(a for a in axes if a not in self.axes) for axes in layout)
+        return mesh_axes.without(layout, self.axes)
 
     def rows(self, sharding: Any) -> Rows | None:
         """Return where a sharding or a spec divides an array among the workers."""
@@ -183,18 +170,15 @@ class Grid:
         """Put row k of an array [n, ...] on worker k; other axes stay as they are."""
         if self.mesh is None:
             return parts
-        if self.is_explicit:
-            inner = self.without_workers(self.typed_layout(parts)[1:])
-            return jax.reshard(parts, self.sharding((self.axes, *inner)))
-        spec = P(self.axes, *[P.UNCONSTRAINED] * (parts.ndim - 1))
-        return lax.with_sharding_constraint(parts, NamedSharding(self.mesh, spec))
+        units = mesh_axes.unit_axes(self.mesh)
+        return mesh_axes.on_workers(parts, self.mesh, self.axes, units)
 
     def whole(self, x: Any) -> Any:
         """Give each worker a whole array, if its type divides it among the workers."""
-        layout = self.typed_layout(x) if self.is_explicit else ()
-        if not self.has_workers(layout):
+        if self.mesh is None or not self.has_workers(self.typed_layout(x)):
             return x
-        return jax.reshard(x, self.sharding(self.without_workers(layout)))
+        dropped = *self.axes, *mesh_axes.unit_axes(self.mesh)
+        return mesh_axes.retyped(x, self.mesh, (), dropped)
 
     def stack(self, x: Any) -> jax.Array:
         """Give each worker a copy: [...] -> [n, ...]."""
@@ -241,8 +225,7 @@ class Grid:
     def explicit(self) -> frozenset[str]:
         """Return the explicit axes of the mesh."""
         assert self.mesh is not None
-        types = zip(self.mesh.axis_names, self.mesh.axis_types or (), strict=True)
-        return frozenset(name for name, kind in types if kind == AxisType.Explicit)
+        return frozenset(self.mesh.explicit_axes)
 
     def each(self, fn: Any, *stacks: jax.Array) -> jax.Array:
         """Run a function on each worker's row of arrays [n, ...], without ``vmap``."""

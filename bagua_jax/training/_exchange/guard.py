@@ -2,6 +2,10 @@
 
 A trainer that skips such a step cannot undo this state. Nothing here branches, so the
 collectives can overlap with compute, and an overflow inside the exchange is seen.
+
+A verdict on the means comes last, so the old and the new state are in memory together.
+If the state is sharded, memory is short. The verdict then comes from the gradients, if
+the algorithm cannot overflow on those, and the state is updated in place.
 """
 
 from collections.abc import Mapping
@@ -17,10 +21,17 @@ from bagua_jax.compressors import numerics
 from bagua_jax.primitives import AxisName
 
 
-def is_finite(exchange: Any, grads: Any, means: Any, axis_name: AxisName) -> jax.Array:
+def is_finite(
+    exchange: Any, grads: Any, means: Any, axis_name: AxisName, *, is_sharded: bool
+) -> jax.Array:
     """Return on each worker whether all gradients and their means are finite."""
-    checked = means if traits.of(exchange).hides_nothing else (grads, means)
-    flags = list(map(numerics.all_finite, jax.tree.leaves(checked)))
+    own = traits.of(exchange)
+    if is_sharded and own.stays_finite:
+        sizes = (numerics.largest_magnitude(x, None) for x in jax.tree.leaves(grads))
+        flags = [size <= traits.LARGEST for size in sizes]  # false for NaN
+    else:
+        checked = means if own.hides_nothing else (grads, means)
+        flags = list(map(numerics.all_finite, jax.tree.leaves(checked)))
     # Otherwise each kernel that reads the result would combine all flags again.
     return no_fuse(primitives.all_true(flags, axis_name=axis_name))
 

@@ -25,6 +25,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms, kinds
+from bagua_jax._internal.mesh_axes import Layout
 from bagua_jax.training._exchange import (
     choosing,
     dimensions,
@@ -42,7 +43,7 @@ from bagua_jax.training._exchange.crossings import (
     exact,
 )
 from bagua_jax.training._exchange.dimensions import shape_of
-from bagua_jax.training._exchange.grid import Grid, Layout, Rows, in_mesh_of
+from bagua_jax.training._exchange.grid import Grid, Rows, in_mesh_of
 from bagua_jax.training._exchange.values import Value, barrier, union
 
 _Layouts = Sequence[Layout | None]

@@ -14,9 +14,9 @@ from jax import lax
 from jax.extend.core import Literal
 
 from bagua_jax._internal.jaxprs import forms, kinds
+from bagua_jax._internal.mesh_axes import to_layout, to_spec
 from bagua_jax.training._exchange import dimensions
 from bagua_jax.training._exchange.dimensions import shape_of
-from bagua_jax.training._exchange.grid import to_layout, to_spec
 
 Place = tuple[int, ...]
 """The identities of the equations that hold an equation, and then its own."""

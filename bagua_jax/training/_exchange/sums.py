@@ -14,10 +14,11 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import primitives
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms, kinds
+from bagua_jax._internal.mesh_axes import to_spec
 from bagua_jax.primitives import collectives
 from bagua_jax.training._exchange import dimensions, products, weights
 from bagua_jax.training._exchange.dimensions import shape_of
-from bagua_jax.training._exchange.grid import Grid, Rows, to_spec
+from bagua_jax.training._exchange.grid import Grid, Rows
 from bagua_jax.training._exchange.values import Terms, Value, combine, union
 
 # The operands in which a primitive is linear, all of them together.

@@ -14,21 +14,23 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import processes, resizing
-from bagua_jax._internal import debugging, jaxprs, placeholders, traits
+from bagua_jax._internal import debugging, jaxprs, mesh_axes, placeholders, traits
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.precision import wide_dtype
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import REGISTRY
 from bagua_jax.primitives import _owned
-from bagua_jax.training import loops
+from bagua_jax.training import loops, sharding
 from bagua_jax.training._exchange import arguments, discarded, guard, trees
 from bagua_jax.training._exchange.codecs import SCOPE
 from bagua_jax.training._exchange.grid import Grid
 from bagua_jax.training._exchange.values import Terms
+from bagua_jax.training._shards import states, wrapper
 from bagua_jax.training.workers import Workers
 
 _NODES = "nodes"  # the entry that holds the number of nodes of a hierarchy
+_SHARDS = "sharding"  # the entry that identifies the shards of `sharded`
 
 
 def exchange_state(
@@ -64,13 +66,16 @@ def exchange_state(
     Returns:
         A flat dict, empty if the exchange keeps nothing. Each array has the shape
         [n, ...], counters and keys included, so the spec ``workers.spec`` fits all.
+        With ``bagua_jax.sharded(algorithm, shardings)`` they are also sharded inside
+        a worker; keep ``jax.tree.map(lambda x: x.sharding, state)`` for them.
+        On an abstract mesh, outside of ``jit``, it has only shapes and shardings.
 
     Raises:
         ValueError: if the algorithm does not average gradients, or if ``saved`` belongs
-            to another exchange or to other parameters.
+            to another exchange, to other parameters or to other shards of them.
 
     Communication:
-        None. To convert ``saved``, each process reads all of it.
+        None. To convert ``saved``, each process reads all of it into host memory.
 
     Example:
         >>> from bagua_jax.algorithms import bytegrad
@@ -103,14 +108,38 @@ def exchange_state(
         specs = jax.tree.map(lambda _: workers.spec, plan.types)
         return plan.to_dict(workers.program(init, P(), specs)(traced))
 
-    is_concrete = isinstance(grid.mesh, jax.sharding.Mesh)
-    sharding = NamedSharding(grid.mesh, P(grid.axes)) if is_concrete else None  # type: ignore[arg-type]
-    state = jax.jit(stacked, out_shardings=sharding)(0)
-    if len(workers.shape) == 2:
-        state[_NODES] = np.full(grid.n, workers.shape[0], np.int32)
+    inner = plan.inner
+    records = _records(plan, workers)
+
+    def sharding_of(name):
+        spec = P(grid.axes, *inner.get(name, ()))
+        return None if grid.mesh is None else NamedSharding(grid.mesh, spec)
+
+    is_abstract = isinstance(grid.mesh, jax.sharding.AbstractMesh)
+    if is_abstract and not _is_tracing():
+        return {
+            name: jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding_of(name))
+            for name, x in (jax.eval_shape(stacked, 0) | records).items()
+        }  # type: ignore[return-value]
+    place = (lambda _: None) if is_abstract else sharding_of
+    shardings = {name: place(name) for name in plan.names.values()}
+    state = jax.jit(stacked, out_shardings=shardings)(0) | records
     if saved is not None:
         state = _continued(plan, workers, params, saved, state)
-    return {name: _put(x, sharding) for name, x in state.items()}
+    return {name: _put(x, place(name)) for name, x in state.items()}
+
+
+def _records(plan: "_Plan", workers: Workers) -> dict[str, np.ndarray]:
+    """Return the entries that say for which nodes and shards a state was made."""
+    nodes = workers.shape[0] if len(workers.shape) == 2 else None
+    found = {_NODES: nodes, _SHARDS: states.fingerprint(plan.types)}
+    n = workers.num_workers
+    return {k: np.full(n, x, np.int32) for k, x in found.items() if x is not None}
+
+
+def _is_tracing() -> bool:
+    with mesh_axes.tracing_on(jax.sharding.AbstractMesh((), ())):
+        return isinstance(jax.lax.iota(np.int32, 1), Tracer)
 
 
 def _put(x: Any, sharding: NamedSharding | None) -> jax.Array:
@@ -118,6 +147,8 @@ def _put(x: Any, sharding: NamedSharding | None) -> jax.Array:
         return jnp.asarray(x)
     if isinstance(x, Tracer) or getattr(x, "sharding", None) == sharding:
         return x
+    if isinstance(x, jax.Array) and x.sharding.is_equivalent_to(sharding, x.ndim):
+        return jax.device_put(x, sharding)
     whole = _fetch(x)
     return jax.make_array_from_callback(whole.shape, sharding, lambda at: whole[at])
 
@@ -156,6 +187,7 @@ class _Plan(NamedTuple):
         def init(params):
             state = exchange.init(params)
             _require_gradient_side(state, caller)
+            wrapper.require_inside(state, Grid.of(workers).axes)
             return state
 
         def step(state, grads, params):
@@ -195,6 +227,12 @@ class _Plan(NamedTuple):
         is_empty = placeholders.marks(self.types)
         names = enumerate(trees.names(self.types))
         return {i: name or "state" for i, name in names if not is_empty[i]}
+
+    @property
+    def inner(self) -> dict[str, P]:
+        """How the devices of a worker shard the arrays of ``sharded``, by name."""
+        specs = states.specs_of(self.types)
+        return {name: spec for i, name in self.names.items() if (spec := specs[i])}
 
     def to_dict(self, stacked: Any) -> dict[str, Any]:
         """Flatten a state whose leaves all have a row per worker."""
@@ -274,7 +312,21 @@ def _continued(
     plan: _Plan, workers: Workers, params: Any, saved: Mapping[str, Any], fresh: Any
 ) -> dict[str, Any]:
     """Convert a saved state to the workers of a fresh one."""
-    saved = {name: _fetch(_read(x)) for name, x in saved.items()}
+    saved = {name: _read(x) for name, x in saved.items()}
+
+    def has_same(name):
+        found = [_fetch(x[name]).flat[0] for x in (saved, fresh) if name in x]
+        return not found or found == found[:1] * 2
+
+    if not has_same(_SHARDS):
+        raise ValueError(f"exchange_state: in saved, {states.OTHER_SHARDS}")
+    shapes = {name: np.shape(x) for name, x in saved.items()}
+    if has_same(_NODES) and all(shapes.get(k) == x.shape for k, x in fresh.items()):
+        own = {
+            k: x if isinstance(x, jax.Array) else _fetch(x) for k, x in saved.items()
+        }
+        return {name: own[name].astype(x.dtype) for name, x in fresh.items()}
+    saved = {name: _fetch(x) for name, x in saved.items()}
     count = max((len(x) for x in saved.values() if x.ndim), default=0)
     nodes = int(saved[_NODES][0]) if _NODES in saved else None
     error = (
@@ -366,17 +418,18 @@ def average(
         The sum of the parts of each leaf, and the new state. Cells are written, too.
     """
     workers, structure = grid.workers, jax.tree.structure(params)
-    params = jax.tree.map(lambda x: grid.whole(x).astype(wide_dtype(x)), params)
+    params = jax.tree.map(lambda x: x.astype(wide_dtype(x)), params)
     plan = _Plan.of(exchange, workers, jax.tree.map(loops.shape_of, params), caller)
     cells = {name: state[name] for name in state or ()}
     held = {name: _read(x) for name, x in cells.items()}
-    held = arguments.expect_stacked(grid, held, caller)
+    held = arguments.expect_stacked(grid, held, plan.inner, caller)
     error = (
         f"{caller}: this exchange keeps state, and needs {{}}. Pass "
         "state=bagua_jax.exchange_state(exchange, workers, params), with saved= if it "
         "comes from another number of workers. Or use a compressor as the exchange, "
         "such as blockwise(8, 128, keep_zero=True), which keeps no state."
     )
+    held = {name: _placed(grid, x) for name, x in held.items()}
     old = plan.from_dict(held, grid.n, lambda x: _own_row(grid, x), error)
 
     scale = None if loss_scale is None or not plan.names else jnp.asarray(loss_scale)
@@ -393,10 +446,11 @@ def average(
         return parts if scale is None else parts / scale.astype(parts.dtype)
 
     def step(old, grads, params):
-        means, new = exchange.update(grads, old, params)
+        means, new = sharding._update_of(exchange, old)(grads, old, params)
         if not plan.names:
             return new, means, True
-        return new, means, guard.is_finite(exchange, grads, means, workers.axis_name)
+        checked = exchange, grads, means, workers.axis_name
+        return new, means, guard.is_finite(*checked, is_sharded=bool(plan.inner))
 
     stacks = jax.tree.map(lambda _: workers.spec, plan.types)
     out_specs = stacks, jax.tree.map(lambda _: P(), params), P()
@@ -418,8 +472,13 @@ def average(
         means = [x * scale.astype(x.dtype) for x in means]
     new = {name: grid.place(x) for name, x in new.items()}
     for name in filter(lambda name: _is_cell(cells[name]), new):
-        cells[name][...] = new[name]
+        cells[name][...] = mesh_axes.typed_like(new[name], _read(cells[name]))
     return means, held | new
+
+
+def _placed(grid: Grid, x: Any) -> Any:
+    """Place a state's array, such as a restored one, unless its shape is wrong."""
+    return grid.place(x) if np.shape(x)[:1] == (grid.n,) else x
 
 
 def _own_row(grid: Grid, rows: jax.Array) -> jax.Array:
@@ -433,4 +492,4 @@ def _own_row(grid: Grid, rows: jax.Array) -> jax.Array:
         out_specs=P(),
         axis_names=set(grid.axes),
         check_vma=False,
-    )(grid.place(rows))
+    )(rows)

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from bagua_jax._internal import mesh_axes
 from bagua_jax.training._exchange.crossings import Crossings
 from bagua_jax.training._exchange.grid import Rows
 from bagua_jax.training._exchange.weights import Weight
@@ -49,9 +50,7 @@ class Terms:
 
     def with_rest(self, total: jax.Array, like: jax.Array) -> jax.Array:
         """Add the rest to the sum of the parts; the result has the type of ``like``."""
-        sharding = jax.typeof(like).sharding
-        if sharding.mesh.explicit_axes:
-            total = jax.reshard(total, sharding)
+        total = mesh_axes.typed_like(total, like)
         return total if self.rest is None else total + self.rest
 
 

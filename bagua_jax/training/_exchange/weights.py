@@ -16,10 +16,10 @@ import numpy as np
 from jax.extend.core import Literal
 
 from bagua_jax._internal.jaxprs import forms, kinds
+from bagua_jax._internal.mesh_axes import Layout
 from bagua_jax.compressors import Compressor
 from bagua_jax.training._exchange import dimensions
 from bagua_jax.training._exchange.dimensions import shape_of
-from bagua_jax.training._exchange.grid import Layout
 
 COPIES = kinds.PLACEMENTS | kinds.ALIASES | kinds.ROUNDINGS
 """The copies that all rules of the exchange follow; the others have their own rules."""

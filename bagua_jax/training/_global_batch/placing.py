@@ -10,9 +10,12 @@ from jax.core import Tracer
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from bagua_jax._internal import mesh_axes
+from bagua_jax._internal.mesh_axes import Layout, to_spec
 from bagua_jax.training import loops
 from bagua_jax.training._exchange import trees
-from bagua_jax.training._exchange.grid import Grid, Layout, to_spec
+from bagua_jax.training._exchange.grid import Grid
+from bagua_jax.training._shards import states
 
 
 def _inside_worker(grid: Grid, x: Any) -> Layout:
@@ -43,11 +46,14 @@ def init(grid: Grid, program: Callable[[Any], Any], params: Any, specs: Any) -> 
     """
     pairs = zip(trees.names(params), jax.tree.leaves(params), strict=True)
     sharded = {name: x for name, x in pairs if _inside_worker(grid, x)}
-    if not sharded:
+    inner = states.specs_of(specs)
+    if grid.mesh is None or not (sharded or any(inner)):
         return program(params)
 
-    def sharding_of(name, x, spec):
+    def sharding_of(name, x, spec, inner):
         rows = () if spec == P() else (grid.axes,)
+        if inner is not None:
+            return NamedSharding(grid.mesh, P(*rows, *inner))  # type: ignore[arg-type]
         for own, p in sharded.items():
             if f"/{name}".endswith(f"/{own}" * bool(own)):
                 if x.shape[len(rows) :] == p.shape:
@@ -57,9 +63,29 @@ def init(grid: Grid, program: Callable[[Any], Any], params: Any, specs: Any) -> 
 
     shapes = jax.eval_shape(program, params)
     leaves, structure = jax.tree.flatten(shapes)
-    found = map(sharding_of, trees.names(shapes), leaves, loops.spec_leaves(specs))
+    names = trees.names(shapes)
+    found = map(sharding_of, names, leaves, loops.spec_leaves(specs), inner)
     flat = jax.jit(lambda p: jax.tree.leaves(program(p)), out_shardings=list(found))
     return structure.unflatten(flat(params))
+
+
+def typed_like(new: Any, old: Any, specs: Any = None) -> Any:
+    """Shard the arrays that all workers have over the workers again, as under FSDP.
+
+    Args:
+        new: results of the workers' program.
+        old: the arguments whose types they get, by their paths.
+        specs: for each leaf of ``new``, whether it has a row per worker, and so stays.
+    """
+    given = dict(jax.tree.leaves_with_path(old))
+    stacked = {path for path, spec in jax.tree.leaves_with_path(specs) if spec != P()}
+
+    def retype(path, x):
+        like = given.get(path)
+        is_alike = isinstance(like, jax.Array) and like.shape == x.shape
+        return mesh_axes.typed_like(x, like) if is_alike and path not in stacked else x
+
+    return jax.tree.map_with_path(retype, new)
 
 
 def annotate(grid: Grid, state: Any, specs: Any, undo: bool = False) -> Any:

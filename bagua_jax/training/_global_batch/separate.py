@@ -6,10 +6,11 @@ import jax
 import jax.numpy as jnp
 
 from bagua_jax._internal import warning
+from bagua_jax._internal.mesh_axes import Layout
 from bagua_jax.training._exchange import arguments, gradient, signatures, trees
 from bagua_jax.training._exchange import batch as batches
 from bagua_jax.training._exchange.codecs import Codecs
-from bagua_jax.training._exchange.grid import Grid, Layout
+from bagua_jax.training._exchange.grid import Grid
 from bagua_jax.training._exchange.values import Value, union
 from bagua_jax.training._global_batch import interpreter
 from bagua_jax.training._global_batch.each_worker import is_inside, wrap_gradients

@@ -11,7 +11,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import remainders
 from bagua_jax._internal.old_versions import added_fields
-from bagua_jax.training import loops
+from bagua_jax.training import loops, sharding
 from bagua_jax.training._exchange.codecs import SCOPE
 from bagua_jax.training._exchange.grid import Grid
 from bagua_jax.training._global_batch import placing
@@ -27,6 +27,7 @@ from bagua_jax.training._global_batch.worker_gradients import (
     refuse_objects,
     take_for_exchange,
 )
+from bagua_jax.training._shards import wrapper
 from bagua_jax.training.workers import Workers
 
 __all__ = ["each_worker", "spread", "wrap_gradients"]  # released from this module
@@ -83,8 +84,8 @@ def spread(
 
         If parameters are sharded over the workers (FSDP), XLA gathers parameters and
         state, and the call warns; pass a compressor as ``exchange=`` instead. If they
-        are sharded over another axis, wrap a transform that compresses in
-        :func:`bagua_jax.sharded`. For float16 use :func:`bagua_jax.dynamic_loss_scale`.
+        are sharded over other axes, pass ``bagua_jax.sharded(algorithm, shardings)``.
+        For float16 use :func:`bagua_jax.dynamic_loss_scale`.
 
     Example:
         >>> import bagua_jax
@@ -110,7 +111,8 @@ def spread(
         """Make the step; ``constants`` are extra arguments that are no arrays."""
 
         def step(state, grads, params, extra):
-            updates, new = tx.update(grads, state, params, **extra, **constants)
+            update = sharding._update_of(tx, state)
+            updates, new = update(grads, state, params, **extra, **constants)
             return new, updates
 
         return step
@@ -126,6 +128,7 @@ def spread(
         state, (updates,) = loops.step_specs(
             workers, tx.init, step, (one,), examples, specs, "spread"
         )
+        wrapper.require_inside(state, grid.axes)
         if spec == P() and workers.spec in loops.spec_leaves(updates):
             raise ValueError(
                 "spread: this chain lets the workers' models differ (gossip, local "
@@ -181,8 +184,11 @@ def spread(
             program = workers.program(step, (specs, workers.spec, spec, P()), out_specs)
             cache.update({} if constants else {key: program})
         with jax.named_scope(SCOPE):
-            state, new = program(state, stacks, params, extra)
-        return new, placing.annotate(grid, state, specs)
+            after, new = program(state, stacks, params, extra)
+        if params is not None:
+            new = placing.typed_like(new, params)
+        after = placing.typed_like(after, state, specs)
+        return new, placing.annotate(grid, after, specs)
 
     def update(updates, state, params=None, **extra):
         has_models = isinstance(updates, Models)

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import debugging, precision, warning
+from bagua_jax._internal import debugging, mesh_axes, precision, warning
 from bagua_jax._internal.workarounds import fusion
 from bagua_jax.training._local import not_finite
 from bagua_jax.training._local.analysis import marks
@@ -16,7 +16,7 @@ from bagua_jax.training._local.analysis.tracing import Traced
 from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.state.layout import Arrays, Layout
 from bagua_jax.training._local.worker import Worker
-from bagua_jax.training._per_worker import convolutions, home_mesh
+from bagua_jax.training._per_worker import convolutions
 
 
 class Program:
@@ -46,9 +46,7 @@ class Program:
     ):
         """With ``trace_whole``, other outputs get their shapes in the global step."""
         self.inputs, self.result = inputs, traced.result
-        self.shardings = [
-            placing.named(layout.home, placing.spec_of(x)) for x in inputs
-        ]
+        self.shardings = [layout.on_home(placing.spec_of(x)) for x in inputs]
         self.forks = flow.forks
         self._layout, self._jaxpr, self._flow = layout, traced.jaxpr, flow
         self._found, self._shapes, self._undoes = found, None, undoes
@@ -60,7 +58,7 @@ class Program:
             else:
                 _warn_if_rows(types[size:], found.outputs[size:], inputs)
             self._shapes = [x.shape for x in types[size:]]
-        home = home_mesh.of(layout.workers)
+        home = None if layout.home is layout.workers.mesh else layout.home
         self.jitted = self._jit(donate, home, exchanges=True)
         self.alone = self._jit(donate, home, exchanges=False)
         self._on_auto_axes = {x: self._jit(donate, None, x) for x in (False, True)}
@@ -86,9 +84,8 @@ class Program:
 
         def local_training(arrays, inputs):  # the name of the program in profiles
             if home:
-                arrays, inputs = home_mesh.with_auto_axes(
-                    (arrays, inputs), workers.mesh
-                )
+                own = self._layout.workers.mesh.abstract_mesh  # type: ignore[union-attr]
+                arrays, inputs = mesh_axes.moved_to((arrays, inputs), own)
             return self._run(arrays, inputs, exchanges)
 
         return jax.jit(
@@ -105,7 +102,7 @@ class Program:
         rows = P(workers.axes[0]) if has_rows else P()
         types = self._jaxpr.out_avals[others]
         return [
-            None if x.shape else placing.named(layout.home, rows if differs else P())
+            None if x.shape else layout.on_home(rows if differs else P())
             for x, differs in zip(
                 types, _differs(self._found.outputs[others]), strict=True
             )

@@ -9,28 +9,22 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
-from jax.sharding import Mesh, NamedSharding
-from jax.sharding import PartitionSpec as P
+from jax.sharding import Mesh
 
-from bagua_jax._internal import debugging
+from bagua_jax._internal import debugging, mesh_axes
 from bagua_jax.training._per_worker import meshes
 
 
 def of(workers: Any) -> Mesh | None:
-    """Return the user's mesh, if it has devices and explicit axes."""
-    home = workers.home
-    return home if isinstance(home, Mesh) and home.explicit_axes else None
+    """Return the user's mesh, if arrays of the workers' mesh do not fit into it.
 
-
-def with_auto_axes(tree: Any, mesh: Any) -> Any:
-    """Give a program's arguments the types of the workers' mesh; no data moves."""
-    anywhere = NamedSharding(mesh.abstract_mesh, P())
-
-    def retyped(x):
-        is_typed = jax.typeof(x).sharding.mesh.explicit_axes
-        return jax.reshard(x, anywhere) if is_typed else x
-
-    return jax.tree.map(retyped, tree)
+    That is so for explicit axes, and for joined ones under ``jax.set_mesh``.
+    """
+    users, _ = workers._in_users_program
+    if not isinstance(users, Mesh) or users is workers.mesh:
+        return None
+    is_set = jax.sharding.get_abstract_mesh() == users.abstract_mesh
+    return users if is_set or mesh_axes.is_explicit(users) else None
 
 
 def jit(
@@ -56,7 +50,7 @@ def jit(
     programs: dict[Any, Any] = {}  # by the structure and types of the arguments
 
     def retyping(*args):
-        return step(*with_auto_axes(args, mesh))
+        return step(*mesh_axes.moved_to(args, mesh.abstract_mesh))
 
     def program_for(args: tuple, types: tuple) -> Any:
         if any(t.memory_space == jax.memory.Space.Host for t in types):

@@ -17,6 +17,7 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax._internal import remainders, replication
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.old_versions import added_fields
+from bagua_jax._internal.workarounds import nested_maps
 from bagua_jax._internal.workarounds.fusion import are_buckets_ordered
 from bagua_jax.primitives import _packed, on_nodes, varying_axes, worker_local
 from bagua_jax.training._per_worker import convolutions, meshes
@@ -202,6 +203,10 @@ def _run_shard_map(
         out_specs=out_specs,
         axis_names=set(workers.axes),
     )
+    context, mesh = jax.sharding.get_abstract_mesh(), workers.mesh
+    has_more_axes = len(mesh.shape) > len(workers.axes)
+    if has_more_axes and not context.empty and context.shape != mesh.shape:
+        nested_maps.lower_on_own_mesh()
     with contextlib.ExitStack() as stack:
         stack.enter_context(meshes.tracing_on(_abstract_mesh_of(workers)))
         if isinstance(workers.mesh, Mesh):

@@ -1,9 +1,8 @@
 """Device meshes of the workers, and calls with arrays of another mesh."""
 
-import contextlib
 import math
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeVar
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import jax
 import numpy as np
@@ -11,9 +10,10 @@ from jax.core import Tracer
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from bagua_jax._internal.mesh_axes import auto_mesh, is_explicit, layouts
+from bagua_jax._internal.mesh_axes import tracing_on as tracing_on  # released here
+from bagua_jax._internal.mesh_axes.layouts import AnyMesh
 from bagua_jax._internal.replication import AxisName, axis_names
-
-AnyMesh = TypeVar("AnyMesh", bound=Mesh | AbstractMesh)
 
 
 def make_mesh(
@@ -98,17 +98,17 @@ def require_own_devices(workers: Any, caller: str) -> None:
         )
 
 
-def auto_mesh(mesh: AnyMesh) -> AnyMesh:
-    """Return the same devices and axis names, with ``AxisType.Auto`` axes."""
-    return _reshaped(mesh, tuple(mesh.axis_sizes), tuple(mesh.axis_names))
-
-
-def _reshaped(mesh: Any, shape: tuple[int, ...], names: tuple[str, ...]) -> Any:
-    """Return the same devices in the same order, on other ``AxisType.Auto`` axes."""
-    types = (AxisType.Auto,) * len(names)
+def _reshaped(mesh: Any, at: slice, new: Mapping[str, int]) -> Any:
+    """Replace some axes by others of their kind; the order of the devices stays."""
+    kinds = set(mesh.axis_types[at])
+    kind = kinds.pop() if len(kinds) == 1 else AxisType.Auto
+    names, shape, types = map(list, (mesh.axis_names, mesh.axis_sizes, mesh.axis_types))
+    names[at] = new.keys()
+    shape[at] = new.values()
+    types[at] = [kind] * len(new)
     if isinstance(mesh, Mesh):
-        return Mesh(mesh.devices.reshape(shape), names, axis_types=types)
-    return mesh.update(axis_sizes=shape, axis_names=names, axis_types=types)
+        return Mesh(mesh.devices.reshape(shape), (*names,), axis_types=(*types,))
+    return mesh.update(axis_sizes=(*shape,), axis_names=(*names,), axis_types=(*types,))
 
 
 def abstract_mesh(shape: tuple[int, ...], names: tuple[str, ...]) -> AbstractMesh:
@@ -139,15 +139,8 @@ def join_axes(mesh: AnyMesh, names: tuple[str, ...], joined: str) -> AnyMesh:
             f"Workers.on: joined={joined!r} needs adjacent axes of the mesh, in their "
             f"order, and a name that no other axis has; got {names} of {axes}."
         )
-    if AxisType.Explicit in mesh.axis_types:
-        raise ValueError(
-            f"Workers.on: joined={joined!r} needs a mesh with Auto axes, got "
-            f"{mesh.axis_types}. Make it with axis_types=(AxisType.Auto,) * "
-            f"{len(axes)}, or shard the batch over one axis."
-        )
-    sizes, end = mesh.axis_sizes, at + len(names)
-    shape = (*sizes[:at], math.prod(sizes[at:end]), *sizes[end:])
-    return _reshaped(mesh, shape, (*axes[:at], joined, *axes[end:]))
+    span = slice(at, at + len(names))
+    return _reshaped(mesh, span, {joined: math.prod(mesh.axis_sizes[span])})
 
 
 def split_axis(mesh: AnyMesh, names: tuple[str, ...], nodes: int) -> AnyMesh:
@@ -156,19 +149,13 @@ def split_axis(mesh: AnyMesh, names: tuple[str, ...], nodes: int) -> AnyMesh:
     at, size = axes.index(names[0]), mesh.shape[names[0]]
     new = (*axes[:at], "node", "local", *axes[at + 1 :])
     is_legal = len(names) == 1 and len(set(new)) == len(new)
-    if (
-        not is_legal
-        or nodes < 1
-        or size % nodes
-        or AxisType.Explicit in mesh.axis_types
-    ):
+    if not is_legal or nodes < 1 or size % nodes:
         raise ValueError(
-            f"Workers.on: nodes={nodes} must divide one axis of a mesh with Auto axes, "
-            f'none of them named "node" or "local"; got {names} of {dict(mesh.shape)} '
-            f"with {mesh.axis_types}. Or make the mesh with two axes, and pass both."
+            f"Workers.on: nodes={nodes} must divide one axis of a mesh, none of whose "
+            f'axes is named "node" or "local"; got {names} of {dict(mesh.shape)}. Or '
+            "make the mesh with two axes, and pass both."
         )
-    sizes = mesh.axis_sizes
-    return _reshaped(mesh, (*sizes[:at], nodes, size // nodes, *sizes[at + 1 :]), new)
+    return _reshaped(mesh, slice(at, at + 1), {"node": nodes, "local": size // nodes})
 
 
 def device_groups(mesh: Mesh, axes: tuple[str, ...]) -> np.ndarray:
@@ -181,14 +168,6 @@ def device_groups(mesh: Mesh, axes: tuple[str, ...]) -> np.ndarray:
     at = [mesh.axis_names.index(axis) for axis in axes]
     grid = np.moveaxis(mesh.devices, at, range(len(at)))
     return grid.reshape(math.prod(grid.shape[: len(at)]), -1)
-
-
-@contextlib.contextmanager
-def tracing_on(mesh: AbstractMesh) -> Iterator[None]:
-    """Trace on this mesh, even if ``jax.set_mesh`` set a mesh of another size."""
-    with jax.sharding.use_abstract_mesh(AbstractMesh((), ())):
-        with jax.sharding.use_abstract_mesh(mesh):
-            yield
 
 
 def is_traced(args: Any) -> bool:
@@ -284,7 +263,7 @@ def _uses_other_mesh(ours: Mesh | AbstractMesh | None, args: tuple) -> bool:
         getattr(jax.typeof(x), "sharding", None) for x in jax.tree.leaves(args)
     ]
     meshes = [s.mesh for s in shardings if s is not None and not s.mesh.empty]
-    if any(AxisType.Explicit in (mesh.axis_types or ()) for mesh in meshes):
+    if any(map(is_explicit, meshes)):
         return True
     context = jax.sharding.get_abstract_mesh()
     sizes = {mesh.size for mesh in (*meshes, context) if not mesh.empty}
@@ -299,8 +278,16 @@ def _find_caller_mesh(args: tuple) -> Mesh:
     shardings = [getattr(x, "sharding", None) for x in jax.tree.leaves(args)]
     meshes = [s.mesh for s in shardings if isinstance(s, NamedSharding)]
     found = [mesh for mesh in meshes if isinstance(mesh, Mesh)]
-    explicit = [mesh for mesh in found if AxisType.Explicit in mesh.axis_types]
+    explicit = list(filter(is_explicit, found))
     return (explicit or found)[0]
+
+
+def sharding_on(mesh: Mesh, spec: P, old: Mesh | AbstractMesh) -> NamedSharding:
+    """Return the sharding on a mesh that a spec describes on another one."""
+    if old.axis_names != mesh.axis_names:
+        layout = layouts.translated(layouts.to_layout(spec), old, mesh)
+        spec = layouts.to_spec(layout) if any(layout) else P()
+    return NamedSharding(mesh, spec)
 
 
 def moved(tree: Any, mesh: Mesh) -> Any:
@@ -316,8 +303,7 @@ def moved(tree: Any, mesh: Mesh) -> Any:
         if not isinstance(old, NamedSharding) or old.mesh is mesh:
             continue
         if old.mesh != mesh and isinstance(x, jax.Array):
-            is_same = old.mesh.axis_names == mesh.axis_names
-            shardings[k] = NamedSharding(mesh, old.spec if is_same else P())
+            shardings[k] = sharding_on(mesh, old.spec, old.mesh)
     if not shardings:
         return tree
     arrays = jax.device_put([leaves[k] for k in shardings], list(shardings.values()))

@@ -93,7 +93,7 @@ def tied(
                     size = len(xs) - GATES[kind]
                     if gates:
                         with eqn.ctx.manager:
-                            xs[size + i] = for_this_mesh(token)
+                            xs[size + i] = for_this_mesh(token, xs[0])
                     else:
                         xs[:size] = [_after(token, x) for x in xs[:size]]
                     continue
@@ -235,4 +235,4 @@ def _after(token: jax.Array, x: Any) -> Any:
     if not replication.varying_axes(token) <= replication.varying_axes(x):
         return x
     with in_mesh_of(x):
-        return ties.after(for_this_mesh(token), x)
+        return ties.after(for_this_mesh(token, x), x)

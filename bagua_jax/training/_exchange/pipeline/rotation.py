@@ -150,7 +150,7 @@ def run(
     def at_step(operation, stack, k, *args, **options):
         k = length - 1 - k if form.reverse else k
         with in_mesh_of(stack):
-            at = for_this_mesh(k), 0
+            at = for_this_mesh(k, stack), 0
             return operation(stack, *args, *at, allow_negative_indices=False, **options)
 
     def stage(eqns, k, known, wanted):

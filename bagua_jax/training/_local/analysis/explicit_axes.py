@@ -8,8 +8,9 @@ from typing import Any
 import jax
 from jax.sharding import AbstractMesh, NamedSharding
 
+from bagua_jax._internal import mesh_axes
+from bagua_jax._internal.workarounds import uneven_types
 from bagua_jax.training._local.arrays import placing
-from bagua_jax.training._per_worker import meshes
 
 
 def make_jaxpr(
@@ -20,20 +21,36 @@ def make_jaxpr(
     The type of an input names the explicit axes of the global batch, but one worker's
     rows may be too few for them. The step is then traced without these axes in the
     inputs. If it needs them there, it is traced on a mesh in which they have size 1.
+    If it names the mesh itself, they stay in the types, although they divide nothing.
     """
     homes = [t.sharding.mesh for t in (*state, *inputs) if t.sharding is not None]
-    if not homes or not homes[0].explicit_axes:
+    if not homes or not mesh_axes.is_explicit(homes[0]):
         return jax.make_jaxpr(fn)(*state, *(_on(None, (), t) for t in inputs))
     mesh, sizes = homes[0], dict(homes[0].shape)
     uneven = {axis for t in inputs for axis in _uneven_axes(t, sizes)}
+    even = [_on(mesh, set(sizes) - uneven, t) for t in inputs]
     with contextlib.suppress(Exception) if uneven else contextlib.nullcontext():
-        return jax.make_jaxpr(fn)(
-            *state, *(_on(mesh, set(sizes) - uneven, t) for t in inputs)
-        )
+        return jax.make_jaxpr(fn)(*state, *even)
     shape = tuple(1 if axis in uneven else size for axis, size in sizes.items())
     small = AbstractMesh(shape, mesh.axis_names, mesh.axis_types)
-    with meshes.tracing_on(small):
-        return jax.make_jaxpr(fn)(*(_on(small, sizes, t) for t in (*state, *inputs)))
+    try:
+        with mesh_axes.tracing_on(small):
+            return jax.make_jaxpr(fn)(
+                *(_on(small, sizes, t) for t in (*state, *inputs))
+            )
+    except Exception as error:
+        if str(mesh.abstract_mesh) not in str(error):
+            raise
+
+    def with_all_axes(*arrays):
+        rows = [
+            mesh_axes.retyped(x, mesh, mesh_axes.to_layout(t.sharding))
+            for x, t in zip(arrays[len(state) :], inputs, strict=True)
+        ]
+        return fn(*arrays[: len(state)], *rows)
+
+    with uneven_types.allowed():
+        return jax.make_jaxpr(with_all_axes)(*state, *even)
 
 
 def _uneven_axes(x: Any, sizes: dict[str, int]) -> list[str]:

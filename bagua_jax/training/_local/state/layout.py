@@ -1,6 +1,7 @@
 """The state of all workers: its layout, and conversions from and to ordinary states."""
 
 import dataclasses
+import functools
 import math
 import warnings
 from collections.abc import Callable, Sequence
@@ -110,8 +111,9 @@ class Layout:
         )
         self.inner = [placing.named(workers.mesh, spec) for spec in inner]
         self.home: Any = home_mesh.of(workers) or workers.mesh
-        self.shardings = self._shardings_on(workers.mesh, specs)
-        self.at_home = self._shardings_on(self.home, specs)
+        on_devices = functools.partial(placing.named, workers.mesh)
+        self.shardings = self._shardings(on_devices, specs)
+        self.at_home = self._shardings(self.on_home, specs)
         here = self.shardings._replace(exchange=[]) if self.is_apart else self.shardings
         self._start = self._jit(self._broadcast, here)
         self._start_exchange = self._jit(self._init_exchange, self.shardings.exchange)
@@ -129,12 +131,16 @@ class Layout:
                 )
         self.types = self.put(types)
 
-    def _shardings_on(self, mesh: Any, specs: Arrays) -> Arrays:
-        places = mesh, self.host if self.is_apart else mesh, mesh
-        return Arrays._make(
-            [placing.named(place, spec) for spec in part]
-            for place, part in zip(places, specs, strict=True)
-        )
+    def on_home(self, spec: P) -> Any:
+        """Return the sharding on ``home`` for a spec of the workers' mesh."""
+        mesh = self.workers.mesh
+        return None if mesh is None else meshes.sharding_on(self.home, spec, mesh)
+
+    def _shardings(self, sharding_of: Callable[[P], Any], specs: Arrays) -> Arrays:
+        on_host = functools.partial(placing.named, self.host)
+        places = sharding_of, on_host if self.is_apart else sharding_of, sharding_of
+        pairs = zip(places, specs, strict=True)
+        return Arrays._make([place(spec) for spec in part] for place, part in pairs)
 
     def _exchange(self, masters: Any, specs: list[P]) -> Exchange:
         workers, parts = self.workers, self.parts
@@ -212,7 +218,7 @@ class Layout:
             sizes = dict(mesh.shape) | {workers.axes[0]: n}
             mesh = meshes.abstract_mesh(tuple(sizes.values()), tuple(sizes))
         others = dataclasses.replace(
-            workers, shape=(n, *workers.shape[1:]), mesh=mesh, home=None
+            workers, shape=(n, *workers.shape[1:]), mesh=mesh, home=None, _source=None
         )
         with meshes.tracing_on(meshes.abstract_mesh((), ())):
             return Layout(
@@ -243,12 +249,11 @@ class Layout:
         }
 
     def to_home(self, tree: Any) -> Any:
-        """Move arrays to the user's mesh, if that has explicit axes."""
-        home = self.workers.home
-        if home is None or home == self.workers.mesh:
+        """Move arrays to the mesh on which the user has them."""
+        if self.home is self.workers.mesh:
             return tree
         return jax.tree.map(
-            lambda x: placing.put(x, placing.named(home, x.sharding.spec)), tree
+            lambda x: placing.put(x, self.on_home(x.sharding.spec)), tree
         )
 
     def arrays(self, state: LocalState) -> Arrays:

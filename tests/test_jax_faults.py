@@ -150,6 +150,30 @@ def test_a_program_on_cpus_with_a_callback_is_started_without_waiting_for_it():
     assert threading.current_thread() not in threads
 
 
+def three_axes():
+    return Mesh(np.reshape(jax.devices()[:8], (2, 2, 2)), ("data", "fsdp", "model"))
+
+
+@fault("_internal.workarounds.propagation", when=VERSION < (0, 12, 2))
+def test_the_partitioner_keeps_the_order_of_a_product_s_rows():
+    rows = NamedSharding(three_axes(), P(("data", "fsdp"), "model"))
+    weights = NamedSharding(three_axes(), P("model", "fsdp"))
+    a, w = (np.random.default_rng(0).normal(size=s) for s in [(8, 64), (64, 16)])
+    product = jax.jit(jnp.matmul, in_shardings=(rows, weights), out_shardings=rows)
+    np.testing.assert_allclose(product(a, w), a @ w, atol=1e-3)
+
+
+@fault("_internal.workarounds.uneven_types")
+def test_a_trace_may_have_fewer_rows_than_its_explicit_axis():
+    mesh = jax.make_mesh((4,), ("data",), (jax.sharding.AxisType.Explicit,))
+    rows = NamedSharding(mesh, P("data"))
+    try:
+        jax.make_jaxpr(lambda x: jax.reshard(x, rows))(np.zeros(2))
+    except ValueError as error:
+        assert "does not evenly divide" not in str(error)
+        raise
+
+
 # --- faults that end or stop a process ---
 
 FOUR_DEVICES = """
@@ -161,6 +185,9 @@ from jax.sharding import Mesh, PartitionSpec as P
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 mesh = Mesh(np.array(jax.devices()).reshape(2, 2), ("i", "j"))
 """
+EIGHT_DEVICES = FOUR_DEVICES.rpartition("mesh =")[0] + (
+    'jax.config.update("jax_num_cpu_devices", 8)'
+)
 
 
 def assert_ends_well(program, symptom, flags="", prelude=FOUR_DEVICES):
@@ -173,6 +200,38 @@ def assert_ends_well(program, symptom, flags="", prelude=FOUR_DEVICES):
     assert symptom not in ran.stderr
     if ran.returncode:
         pytest.fail(ran.stderr)
+
+
+@fault("training._local.lookups")
+def test_xla_partitions_a_lookup_over_two_axes_inside_a_shard_map():
+    program = """
+mesh = Mesh(np.reshape(jax.devices(), (2, 2, 2)), ("data", "fsdp", "model"))
+def look_up(table, tokens):
+    table = lax.with_sharding_constraint(table, P("model", "fsdp"))
+    return table[lax.with_sharding_constraint(tokens, P("fsdp"))]
+specs = {"in_specs": (P(), P("data")), "out_specs": P("data"), "axis_names": {"data"}}
+jax.jit(jax.shard_map(look_up, mesh=mesh, **specs))(jnp.ones((64, 32)), jnp.arange(8))
+"""
+    assert_ends_well(program, "Check failed: partition_group", prelude=EIGHT_DEVICES)
+
+
+@fault("_internal.workarounds.nested_maps")
+def test_an_axis_index_is_lowered_on_its_own_mesh_while_another_is_set():
+    program = """
+mesh = Mesh(np.reshape(jax.devices(), (2, 2, 2)), ("data", "fsdp", "model"))
+joined = Mesh(mesh.devices.reshape(4, 2), ("rows", "model"))
+specs = {"in_specs": P("rows"), "out_specs": P("rows"), "axis_names": {"rows"}}
+def step(x):
+    with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
+        add = lambda x: x + lax.axis_index("rows")
+        return jax.shard_map(add, mesh=joined, **specs)(x)
+with jax.set_mesh(mesh):
+    try:
+        assert jax.jit(step)(np.zeros(4)).tolist() == [0, 1, 2, 3]
+    except (NameError, RecursionError, ValueError):
+        raise SystemExit("on the wrong mesh")
+"""
+    assert_ends_well(program, "on the wrong mesh", prelude=EIGHT_DEVICES)
 
 
 @fault("primitives.collectives.mean", when=VERSION < (0, 12, 2))

@@ -32,8 +32,10 @@ def check_devices() -> None:
     It runs BAGUA's four primitives, the usual codecs, a chain, ``exchange=`` and
     ``local_training`` with a worker on each device. Every element of each result is
     compared with NumPy, and replicas must have equal bits. A single device runs four
-    workers, but only one in ``exchange=`` and ``local_training``. The check needs no
-    extra and starts no process, so it works in a notebook.
+    workers, but only one in ``exchange=`` and ``local_training``. With 8, 12 or more
+    devices, a step on a mesh of data, fsdp and model must give the loss and gradients
+    of the unsharded model; with other numbers, the last two axes have the size 1. The
+    check needs no extra and starts no process, so it works in a notebook.
 
     It prints your versions and a table. ``error`` is the largest difference, divided
     by the largest expected value. The chain and ``exchange=`` send 8 bits and are

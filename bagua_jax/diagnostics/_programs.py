@@ -7,8 +7,10 @@ only held to its bound. Every process makes the same inputs.
 
 import dataclasses
 import math
+import warnings
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -65,7 +67,7 @@ def _vectors(
     return x
 
 
-def _placed(workers: Workers, x: np.ndarray, *spec: str | None) -> jax.Array:
+def _placed(workers: Workers, x: np.ndarray, *spec: Any) -> jax.Array:
     assert workers.mesh is not None
     sharding = NamedSharding(workers.mesh, P(*spec))
     return jax.make_array_from_callback(x.shape, sharding, lambda index: x[index])
@@ -270,6 +272,59 @@ def _local_training(workers: Workers) -> Outcome:
     return [step.average(state)], lambda found: [(found, w)]
 
 
+# --- a mesh of data, fsdp and model ---
+
+
+def _three_axes(_: Workers) -> Outcome:
+    """XLA's partitioner has been wrong for such a step, and right for simpler ones."""
+    count = jax.device_count()
+    size = 2 if count >= 8 and count % 4 == 0 else 1
+    n = count // size**2
+    workers = Workers.devices(n, shards={"fsdp": size, "model": size})
+    up, down = _normal(128, 512) / 8, _normal(512, 128) / 8
+    bias, gain, x = _normal(512) / 8, 1 + _normal(128) / 8, _normal(4 * n, 128) / 8
+    specs = (), ("model", "fsdp"), (), ("fsdp", "model")
+    params = [
+        _placed(workers, w, *spec)
+        for w, spec in zip((bias, down, gain, up), specs, strict=True)
+    ]
+
+    def loss_fn(params, x):
+        bias, down, gain, up = params
+        dot = partial(jnp.matmul, precision="highest")
+        hidden = jnp.tanh(dot(x, up) + bias[None])
+        return jnp.mean(((x + dot(hidden, down)) * gain[None]) ** 2)
+
+    def compare(loss, *grads) -> Pairs:
+        hidden = np.tanh(x.astype(np.float64) @ up + bias)
+        summed = x + hidden @ down
+        at_sum = 2 * summed * gain**2 / x.size
+        at_hidden = at_sum @ down.T * (1 - hidden**2)
+        at_gain = (at_sum * summed).sum(0) / gain
+        right = at_hidden.sum(0), hidden.T @ at_sum, at_gain, x.T @ at_hidden
+        pairs = zip(grads, right, strict=True)
+        return [(loss, np.mean((summed * gain) ** 2)), *pairs]
+
+    # It has buckets, unlike the exact mean, and loses nothing.
+    lossless = algorithms.compressed_mean(
+        compressors.identity(),
+        axis_name=_AXIS,
+        plan="scatter_reduce",
+        error_feedback="none",
+    )
+    shardings = [w.sharding for w in params]
+    state = bagua_jax.exchange_state(lossless, workers, params)
+
+    def step(params, state, x):
+        options = {"exchange": lossless, "state": state, "shardings": shardings}
+        return bagua_jax.value_and_grad(loss_fn, workers, **options)(params, x)[:2]
+
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "value_and_grad: ")  # of bytes
+        results = jax.jit(step)(params, state, _placed(workers, x, (_AXIS, "fsdp")))
+    return jax.tree.leaves(results), compare
+
+
 CHECKS = {
     "c_fp_s": Check(_c_fp_s),
     "c_lp_s, 8 bits": Check(_c_lp_s),
@@ -290,4 +345,5 @@ CHECKS = {
     "exchange=": Check(partial(_exchange, is_sharded=False), _EIGHT_BITS),
     "exchange= with FSDP": Check(partial(_exchange, is_sharded=True), _EIGHT_BITS),
     "local_training": Check(_local_training),
+    "data, fsdp and model": Check(_three_axes),
 }

@@ -179,7 +179,7 @@ def test_local_training(agrees, chip):
 @pytest.mark.release
 def test_check_devices_passes_the_programs_of_a_t4(h100s, capsys):
     h100s.run(bagua_jax.diagnostics.check_devices, chip="t4")
-    assert "16 of 16 checks passed" in capsys.readouterr().out
+    assert "17 of 17 checks passed" in capsys.readouterr().out
 
 
 # --- the runner, and every algorithm ---

@@ -1,0 +1,308 @@
+"""Seeded models on seeded meshes: every way in gives the gradients of one device.
+
+XLA's partitioner can be wrong, so a sharded result proves nothing about another one.
+The compressors are lossless, because the exact mean takes another path.
+"""
+
+import contextlib
+import dataclasses
+import math
+import random
+import warnings
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from exchanging import distance, draw, mesh_of, put, shardings_of
+from jax import lax
+from jax.sharding import AxisType, NamedSharding
+from jax.sharding import PartitionSpec as P
+from seeds import SEEDS
+
+import bagua_jax
+from bagua_jax import Workers, algorithms
+from bagua_jax.compressors import identity, topk
+
+D, WORDS = 32, 64
+MESHES = [
+    *[{"data": 2, "fsdp": 2, "model": 2}] * 4,
+    {"fsdp": 2, "data": 2, "model": 2},
+    {"model": 2, "data": 2, "fsdp": 2},
+    {"data": 2, "fsdp": 4},
+    {"data": 2, "model": 4},
+    {"data": 4, "model": 2},
+    {"data": 2, "fsdp": 2, "model": 2, "expert": 1},
+    {"data": 2, "fsdp": 1, "model": 2, "expert": 2},
+    # These need JAX_NUM_CPU_DEVICES=16.
+    {"data": 2, "fsdp": 2, "model": 2, "expert": 2},
+    {"data": 4, "fsdp": 2, "model": 2},
+]
+PARTS = "attention", "norm", "bias", "tied", "constraints", "scan", "lookup", "labels"
+USUAL = {  # the shape and the spec of each parameter; layers have one more dimension
+    "words": ((WORDS, D), ("model", "fsdp")),
+    "head": ((D, WORDS), ("fsdp", "model")),
+    "gain": ((D,), ()),
+    "up": ((D, 4 * D), ("fsdp", "model")),
+    "down": ((4 * D, D), ("model", "fsdp")),
+    "bias": ((4 * D,), ("model",)),
+    "qkv": ((3, D, 4, 8), (None, "fsdp", "model")),
+    "out": ((4, 8, D), ("model", None, "fsdp")),
+}
+
+
+@dataclasses.dataclass
+class Case:
+    """A language model, its place, and a lossless algorithm."""
+
+    rng: random.Random
+    mesh: jax.sharding.Mesh
+    parts: set[str]
+    is_set: bool  # whether it runs under jax.set_mesh
+    is_usual: bool  # whether its specs are those of USUAL
+    batch: tuple[int, int]  # the partitioner chooses by sizes
+
+    def __post_init__(self):
+        self.rows = tuple(a for a in self.mesh.axis_names if a in ("data", "fsdp"))
+        self.inner = [a for a in self.mesh.axis_names if a != "data"]
+        names = ["up", "down", "gain", *["bias"] * ("bias" in self.parts)]
+        names += ["qkv", "out"] * ("attention" in self.parts)
+        layer = lambda *more: {k: self.leaf(k, *more) for k in names}  # noqa: E731
+        ends = ["words", "gain", *["head"] * ("tied" not in self.parts)]
+        leaves = {k: self.leaf(k) for k in ends}
+        leaves["layers"] = layer(2) if "scan" in self.parts else [layer(), layer()]
+        pick = lambda k: jax.tree.map(  # noqa: E731
+            lambda pair: pair[k], leaves, is_leaf=lambda x: type(x) is tuple
+        )
+        self.weights, self.specs = pick(0), pick(1)
+        self.shardings = shardings_of(self.mesh, self.specs, self.weights)
+        self.tokens = np.int32(
+            np.random.default_rng(0).integers(WORDS, size=self.batch)
+        )
+
+    def leaf(self, name, *more):
+        shape, usual = USUAL[name]
+        spec = [a if a in self.mesh.shape else None for a in usual]
+        if not self.is_usual:
+            spec = [() for _ in shape]
+            for axis in self.rng.sample(self.inner, len(self.inner)):
+                dim = self.rng.randrange(len(shape) + 1)
+                axes = (*spec[dim], axis) if dim < len(shape) else ()
+                if axes and shape[dim] % math.prod(map(self.mesh.shape.get, axes)) == 0:
+                    spec[dim] = axes
+        array = draw(self.rng.randrange(1000), *more, *shape)
+        return array, P(*[None] * len(more), *(axes or None for axes in spec))
+
+    def loss_fn(self, w, tokens, rows=None):
+        """With ``rows``, say over which axes the activations are sharded."""
+        has, mesh = self.parts, self.mesh
+        is_typed = rows is not None and bool(mesh.explicit_axes)
+        model = "model" if "model" in mesh.shape else None
+
+        def on(*spec):
+            return P(*spec) if self.is_set else NamedSharding(mesh, P(*spec))
+
+        def out(*spec):
+            return {"out_sharding": on(rows or None, None, *spec)} if is_typed else {}
+
+        def pin(h):
+            is_pinned = rows and "constraints" in has and not is_typed
+            return lax.with_sharding_constraint(h, on(rows)) if is_pinned else h
+
+        def vector(x):
+            return (jax.reshard(x, on()) if is_typed else x)[None, None]
+
+        def norm(h, gain):
+            size = lax.rsqrt((h**2).mean(-1, keepdims=True) + 1e-6)
+            return (h * size if "norm" in has else h) * (1 + vector(gain))
+
+        def layer(h, w):
+            if "attention" in has:
+                qkv = jnp.einsum("btd,cdhk->btchk", h, w["qkv"], **out())
+                q, k, v = (qkv[:, :, i] for i in range(3))
+                scores = jax.nn.softmax(jnp.einsum("bthk,bshk->bths", q, k, **out()))
+                seen = jnp.einsum("bths,bshk->bthk", scores, v, **out())
+                h = pin(h + jnp.einsum("bthk,hkd->btd", seen, w["out"], **out()))
+            wide = jnp.dot(norm(h, w["gain"]), w["up"], **out(model))
+            wide = jax.nn.gelu(wide + vector(w["bias"]) if "bias" in has else wide)
+            return pin(h + jnp.dot(wide, w["down"], **out())), None
+
+        before, after = tokens[:, :-1], tokens[:, 1:]
+        if "lookup" in has:
+            h = pin(w["words"].at[before].get(**out()))
+        else:
+            h = pin(jnp.dot(jax.nn.one_hot(before, WORDS), w["words"], **out()))
+        if "scan" in has:
+            h, _ = lax.scan(layer, h, w["layers"])
+        else:
+            for own in w["layers"]:
+                h, _ = layer(h, own)
+        head = w["words"].T if "tied" in has else w["head"]
+        logits = jnp.dot(norm(h, w["gain"]), head, **out())
+        if "labels" in has:
+            return optax.softmax_cross_entropy_with_integer_labels(logits, after).mean()
+        return optax.softmax_cross_entropy(logits, jax.nn.one_hot(after, WORDS)).mean()
+
+    def global_loss(self, w, tokens):
+        return self.loss_fn(w, tokens, self.rows)
+
+    def workers(self):
+        """Draw one of the ways to name the workers."""
+        choices = [("data", {})]
+        if len(self.rows) == 2:
+            at = list(map(self.mesh.axis_names.index, self.rows))
+            choices += [(self.rows, {"joined": None})]
+            choices += [(self.rows, {"joined": "rows"})] * 2 * (at[1] == at[0] + 1)
+        elif self.mesh.shape["data"] == 4:
+            choices += [("data", {"nodes": 2})]
+        axes, options = self.rng.choice(choices)
+        return Workers.on(self.mesh, axes, **options)
+
+    def lossless(self, axis_name):
+        plan = self.rng.choice(["all_gather", "scatter_reduce"])
+        return algorithms.compressed_mean(
+            topk(1.0) if plan == "all_gather" else identity(),
+            axis_name=axis_name,
+            plan=plan,
+            error_feedback=self.rng.choice(["none", "worker"]),
+            bucket_bytes=self.rng.choice([2**15, 2**23]),
+            unsafe=True,
+        )
+
+    def trained(self, take, params, tokens):
+        """Return the gradients of ``take``, as they come or through an optimizer."""
+        if self.rng.random() < 0.5:
+            return jax.jit(take)(params, tokens)
+
+        def step(params, tokens):
+            loss, grads = take(params, tokens)
+            return loss, optax.tree.sub(params, grads)
+
+        loss, new = jax.jit(step, out_shardings=(None, self.shardings))(params, tokens)
+        return loss, optax.tree.sub(self.weights, jax.device_get(new))
+
+
+def through_exchange(case, workers, exchange, params, tokens):
+    state = bagua_jax.exchange_state(exchange, workers, params)
+    given = case.rng.choice([None, case.shardings])
+    options = {"exchange": exchange, "state": state, "shardings": given}
+    take = bagua_jax.value_and_grad(case.global_loss, workers, **options)
+    if case.rng.random() < 0.3:
+        plain = jax.value_and_grad(case.global_loss)
+        take = bagua_jax.exchanged(plain, workers, **options)
+    return case.trained(lambda *args: take(*args)[:2], params, tokens)
+
+
+def through_spread(case, workers, tx, params, tokens):
+    tx = bagua_jax.spread(tx, workers)
+    state = tx.init(params)
+
+    def take(params, tokens):
+        loss, own = bagua_jax.value_and_grad(case.global_loss, workers)(params, tokens)
+        return loss, tx.update(own, state, params)[0]
+
+    return case.trained(take, params, tokens)
+
+
+def algorithm(case, *args):
+    workers = case.workers()
+    return through_exchange(case, workers, case.lossless(workers.axis_name), *args)
+
+
+def codec(case, *args):
+    return through_exchange(case, case.workers(), topk(1.0), *args)
+
+
+def spread(case, *args):
+    workers = case.workers()
+    return through_spread(case, workers, case.lossless(workers.axis_name), *args)
+
+
+def sharded(case, *args):
+    tx = bagua_jax.sharded(case.lossless("data"), case.shardings)
+    through = case.rng.choice([through_exchange, through_spread])
+    return through(case, Workers.on(case.mesh, "data"), tx, *args)
+
+
+def chain(case, params, tokens):
+    case.parts -= {"lookup", "labels"}  # XLA aborts on them in the user's shard_map
+    tx = case.lossless("data")
+    rows = tuple(a for a in case.rows if a != "data")
+
+    def step(params, tokens):
+        take = bagua_jax.value_and_grad(case.loss_fn, "data")
+        loss, grads = take(params, tokens, rows)
+        return lax.pmean(loss, "data"), tx.update(grads, tx.init(params))[0]
+
+    case.is_set = True  # its specs are those of the shard_map's mesh
+    case.rows = "data", *rows
+    specs = {"in_specs": (P(), P("data")), "out_specs": P(), "axis_names": {"data"}}
+    tokens = put(case.mesh, case.tokens, P(case.rows))
+    return case.trained(jax.shard_map(step, mesh=case.mesh, **specs), params, tokens)
+
+
+def local_training(case, params, tokens):
+    def step(params, tokens):
+        loss, grads = jax.value_and_grad(case.global_loss)(params, tokens)
+        return optax.tree.sub(params, grads), loss
+
+    workers = Workers.on(case.mesh, "data")
+    if case.rows == ("data", "fsdp") and case.rng.random() < 0.3:
+        workers = Workers.on(case.mesh, case.rows, joined="fsdp")
+    average = algorithms.local_sgd(axis_name=workers.axis_name, local_steps=1)
+    step = bagua_jax.local_training(step, average, workers, params=lambda w: w)
+    state, losses = step(params, tokens)
+    new = jax.device_get(step.average(state))
+    return losses.mean(), optax.tree.sub(case.weights, new)
+
+
+def plain(case, *args):
+    return case.trained(jax.value_and_grad(case.global_loss), *args)
+
+
+WAYS = algorithm, spread, chain, local_training, sharded, codec
+
+
+def case_of(seed, way):
+    rng = random.Random(f"{seed} {way.__name__}")
+    sizes = rng.choice(
+        [x for x in MESHES if math.prod(x.values()) <= jax.device_count()]
+    )
+    kind = rng.choice([AxisType.Auto, AxisType.Auto, AxisType.Explicit])
+    parts = {part for part in PARTS if rng.random() < 0.5}
+    flags = rng.random() < 0.5, rng.random() < 0.6
+    batch = rng.choice([(8, 9), (8, 9), (8, 3), (16, 9), (8, 33)])
+    return Case(rng, mesh_of(kind, **sizes), parts, *flags, batch)
+
+
+def error_of(case, way):
+    """Return the largest relative error of the loss and of a gradient."""
+    params = jax.device_put(case.weights, case.shardings)
+    tokens = put(case.mesh, case.tokens, P(case.rows))
+    with jax.set_mesh(case.mesh) if case.is_set else contextlib.nullcontext():
+        with warnings.catch_warnings(action="ignore", category=UserWarning):  # of bytes
+            found = jax.device_get(way(case, params, tokens))
+    right = jax.jit(jax.value_and_grad(case.loss_fn))(case.weights, case.tokens)
+    return max(jax.tree.leaves(jax.tree.map(distance, found, right)))
+
+
+@pytest.mark.quick
+@pytest.mark.release_except("algorithm")
+@pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
+def test_a_model_that_the_partitioner_got_wrong_or_aborted_on(way):
+    mesh = mesh_of(data=2, fsdp=2, model=2)
+    case = Case(
+        random.Random(1), mesh, {"bias", "lookup", "labels"}, False, True, (8, 9)
+    )
+    assert error_of(case, way) < 1e-3
+
+
+@pytest.mark.release_except("chain-0", "local_training-0", "sharded-0")
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
+def test_loss_and_gradients_are_those_of_one_device(way, seed):
+    error = error_of(case_of(seed, way), way)
+    if not error < 1e-3 and not error_of(case_of(seed, way), plain) < 1e-3:
+        pytest.skip("XLA's partitioner also gets the plain step wrong.")
+    assert error < 1e-3

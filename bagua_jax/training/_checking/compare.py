@@ -12,6 +12,7 @@ from jax.tree_util import keystr
 from bagua_jax.training._checking import (
     arrays,
     matching,
+    partitioning,
     programs,
     verdicts,
     wording,
@@ -52,7 +53,8 @@ def compare(
     loss of a second step. If results differ, they also run on inputs that are perturbed
     in their last bits, to measure the effect of rounding; without noise; and with the
     same rows on all workers. In bfloat16, rounding hides errors of up to about a fifth
-    of an update.
+    of an update. On a mesh of three axes before jax 0.12.2, steps that differ also run
+    without their shardings, because XLA can partition them wrongly.
 
     Args:
         plain_step: ``plain_step(state, batch, *others)``, without this library. A step
@@ -146,7 +148,8 @@ def _report(
         models=rows.shards if may_average else 0,
     )
     found = verdicts.until_parameters_move(Comparison(steps, matched, rules, results))
-    verdict = verdicts.Judge(plain, new, rows).verdict(found) + wording.notes(found)
+    judge = verdicts.Judge(plain, new, rows, partitioning.is_at_risk(steps[0], lowered))
+    verdict = judge.verdict(found) + wording.notes(found)
     table = _table(found) if verdict.startswith("different") else ""
     return "\n".join(filter(None, [verdict, _describe_bytes(*lowered), table]))
 

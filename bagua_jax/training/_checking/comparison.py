@@ -134,6 +134,10 @@ class Comparison:
         has_nan = any(np.isnan(np.asarray(x, np.float64)).any() for x in results)
         return not has_nan and bool(np.isfinite(np.array(losses, np.float64)).all())
 
+    def change(self, k: Path) -> np.ndarray:
+        """Return the change of a result in the plain step."""
+        return self._exact[k].plain
+
     def has_moved(self, k: Path) -> bool:
         """Return whether the plain step changes an array by more than its spacing."""
         return self._exact[k].is_decisive
@@ -161,9 +165,9 @@ class Comparison:
             return np.inf
         plain = [self._exact[k].plain for k in paths]
         errors = [self.moved[k] - self._exact[k].plain for k in paths]
-        return math.hypot(*map(np.linalg.norm, errors)) / math.hypot(
-            *map(np.linalg.norm, plain)
-        )
+        length = math.hypot(*map(np.linalg.norm, plain))
+        error = math.hypot(*map(np.linalg.norm, errors))
+        return error / length if length else np.inf if error else 0.0
 
     def changes_in(self, plain: Step) -> Floats:
         """Run the plain step on other arguments, and return its changes."""

@@ -33,6 +33,11 @@ def change(after: np.ndarray, state: Floats, start: Path | None) -> np.ndarray:
     return np.asarray(finite(after) - (0 if start is None else finite(state[start])))
 
 
+def distance(a: np.ndarray, b: np.ndarray) -> float:
+    """Return the length of the difference of two arrays."""
+    return float(np.linalg.norm(finite(a) - finite(b)))
+
+
 class Tolerance(NamedTuple):
     """The differences of one array that rounding explains."""
 

@@ -11,7 +11,7 @@ import itertools
 import numpy as np
 from jax.tree_util import keystr
 
-from bagua_jax.training._checking import causes, noise, steps, wording
+from bagua_jax.training._checking import causes, noise, partitioning, steps, wording
 from bagua_jax.training._checking.arrays import Path, finite
 from bagua_jax.training._checking.comparison import Comparison
 from bagua_jax.training._checking.differences import Tolerance
@@ -48,11 +48,13 @@ class Judge:
         plain: the program of the plain step.
         new: that of the new step.
         rows: how the workers divide the arguments.
+        is_at_risk: whether XLA is known to partition some such steps wrongly.
     """
 
     plain: Program
     new: Program
     rows: Rows
+    is_at_risk: bool
 
     def verdict(self, found: Comparison) -> str:
         """Return the first line of the report."""
@@ -64,6 +66,18 @@ class Judge:
         if not found.wrong:
             cause = causes.of_idle_check(self.plain, self.new)
             return f"different: {cause}" if cause else wording.agreement(found)
+        if not self.is_at_risk:
+            return self._of_difference(found)
+        if whole := partitioning.without_shardings(found):
+            return partitioning.verdict(found, whole) or self._of_difference(found)
+        text = self._of_difference(found)
+        blames_loss = (
+            text.startswith("different") and found.matching.loss in found.wrong
+        )
+        return text + partitioning.UNCHECKED * blames_loss
+
+    def _of_difference(self, found: Comparison) -> str:
+        """Explain a difference between steps that XLA has compiled rightly."""
         if self._differs_only_in_moments(found):
             return (
                 f"equal: {wording.same_loss(found)}, and so are the parameters. The "

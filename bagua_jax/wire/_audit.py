@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import jax
 
+from bagua_jax._internal.in_optax import PLACEMENTS
 from bagua_jax.wire._axes import bytes_by_axis, mesh_of
 from bagua_jax.wire._stacks import Frame, stacks
 from bagua_jax.wire.base import Collective, WireCount, num_bytes
@@ -224,6 +225,8 @@ def _outside_of_exchange(
             frames = stack(origin.frame)
             exchanged = (
                 _SCOPE in origin.path
+                # Of combined collectives, only the first keeps its stack.
+                or any(scope in origin.path for scope in PLACEMENTS)
                 or array[0] in _PAYLOADS
                 or any(x.is_in("primitives") or x.is_in("algorithms") for x in frames)
             )

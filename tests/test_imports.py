@@ -349,6 +349,7 @@ INTERNALS = {
         "theory._derived.traffic",
         "theory._proofs",
         "training._checking.flows",
+        "training._checking.origins",
         "training._checking.partitioning",
         "training._exchange",
         "training._global_batch.batch_axes",

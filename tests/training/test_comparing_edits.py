@@ -261,7 +261,7 @@ WRONG = {
     "pmap, gradients, pmean stays": r"test_comparing_edits.py:\d+.*pmean.* in full",
     "pmap, models, pmean stays": "in full",
     "pmap, gossip, pmean stays": "the same gradient",
-    "pmap, gossip": f"{APART}.* does not exchange it",
+    "pmap, gossip": f"{APART}.* decentralized keeps their models apart on purpose",
     "pmap, models, copies": "of_first_device.* in full",
     "pmap, models, sums, statistics, synchronized": "summed over the workers",
     "pmap, models, rolls": "some rows count more",

@@ -13,7 +13,8 @@ USE_SGD = "For this check, use plain SGD without clipping."
 OWN_OPTIMIZER = (
     f"each worker applies Adam or clipping to its own gradient alone. {USE_SGD}"
 )
-OWN_CLIPPING = "each worker clips its own gradient. For this check, turn clipping off."
+NO_CLIPPING = "For this check, turn clipping off."
+OWN_CLIPPING = f"each worker clips its own gradient. {NO_CLIPPING}"
 OWN_NOISE = (
     "each worker draws its own random numbers, as for dropout. For this check, turn "
     "the noise off, and use plain SGD without clipping."
@@ -107,18 +108,27 @@ def of_idle_check(plain: Program, new: Program) -> str:
 
 def of_own_model(k: Path, found: Comparison, new: Program) -> str:
     """Say why a parameter differs between the workers."""
+    parameters = found.matching.parameters
+    is_covered = k not in found.matching.unexchanged
+    others = parameters.difference(found.apart)
+    is_every_step = new.is_exact and any(map(found.has_moved, others))
     if new.is_known and not new.placements:
         cause = (
             "no algorithm exchanges it. Call algorithm.update where the pmean was, and "
             "use its result; or chain the algorithm with the optimizer."
+        )
+    elif new.exchanges_models and new.algorithms and is_covered and not is_every_step:
+        cause = (
+            f"{' or '.join(new.relaxations or sorted(new.algorithms))} keeps their "
+            "models apart on purpose"
+            f"{' between its exchanges' * new.is_exact}, so even a right edit differs. "
+            f"To check the edit, use {_EVERY_STEP}, with all axes of the batch."
         )
     elif new.exchanges_models:
         cause = (
             "this step does not exchange it. Let the algorithm cover all trained "
             "arrays (params= in local_training)"
         )
-        others = found.matching.parameters.difference(found.apart)
-        is_every_step = new.is_exact and any(map(found.has_moved, others))
         cause += "." if is_every_step else f", and use {_EVERY_STEP} for this check."
     else:
         cause = (
@@ -147,6 +157,24 @@ def of_summed_gradient(plain: Program) -> str:
     )
 
 
+def of_factor(plain: Program) -> str:
+    """Say how an edit keeps the updates of such a step."""
+    count = plain.averages_a_sum
+    return (
+        f"{of_summed_gradient(plain)}. The edit gives the mean, so multiply SGD's "
+        f"learning rate by {count}, and divide a limit for clipping and Adam's eps by "
+        f"{count}."
+    )
+
+
+def of_old_state(k: Path) -> str:
+    """Name a part of the state that only the plain step changes."""
+    return (
+        f"the new step returns {keystr(k)} unchanged. Return the new state, also that "
+        "of the optimizer, and new counters and keys."
+    )
+
+
 def of_relaxation(new: Program) -> str:
     """Name the algorithms that are not exact; or return ""."""
     if not new.relaxations:
@@ -170,7 +198,7 @@ def on_own_rows(found: Comparison, plain: Program, new: Program) -> str:
     first = found.wrong[0]
     if first == found.matching.loss:
         return _NO_MEAN_OVER_ROWS + _of_late_loss(new)
-    if first in found.matching.metrics:
+    if first not in found.arrays:
         other = " Or it is not a mean over rows, such as a maximum."
         return _READS_OWN_GRADIENT + other * (not plain.cuts)
     other = " Or the gradients are compressed."
@@ -196,7 +224,9 @@ def on_equal_rows(found: Comparison, plain: Program, new: Program, shards: int) 
         return "it is summed over the workers. Return a mean over the worker's rows."
     if first == loss:
         return _of_loss(new) + _of_late_loss(new)
-    if first in found.matching.metrics:
+    if first in found.discrete and found.is_kept(first):
+        return of_old_state(first)
+    if first not in found.arrays:
         other = ", or from compressed values" * (not new.is_exact)
         return f"the steps compute it in different ways{other}."
     return (
@@ -232,19 +262,13 @@ def _of_old_state(found: Comparison, new: Program) -> str:
     k = next(filter(found.is_kept, found.wrong), None)
     if k is None or not is_certain:
         return ""
-    return (
-        f"the new step returns {keystr(k)} unchanged. Return the new state, also that "
-        "of the optimizer."
-    )
+    return of_old_state(k) + " Or its gradient is zero." * (k in found.arrays)
 
 
 def _of_sum(found: Comparison, plain: Program, new: Program, shards: int) -> str:
     """Name a sum instead of a mean, if the numbers show its factor; or return ""."""
     if (count := plain.averages_a_sum) and found.has_factor(1 / count):
-        return (
-            f"{of_summed_gradient(plain)}. The edit gives the mean, so multiply SGD's "
-            f"learning rate by {count}, and divide a limit for clipping by {count}."
-        )
+        return of_factor(plain)
     if shards > 1 and found.has_factor(shards):
         return (
             "the gradients are wrong: they are summed over the workers, and not "

@@ -12,6 +12,7 @@ from jax.tree_util import keystr
 from bagua_jax.training._checking import (
     arrays,
     matching,
+    pairing,
     partitioning,
     programs,
     verdicts,
@@ -43,9 +44,9 @@ def compare(
     :func:`bagua_jax.data_parallel` and :func:`bagua_jax.local_training`. Use an exact
     algorithm in the new step: ``gradient_allreduce`` for gradients, and
     ``local_sgd(local_steps=1)`` for models. Both steps must then return the same loss,
-    and change parameters and optimizer state equally, up to rounding. If a result has a
-    value on each worker, their mean is compared, and the parameters must be equal on
-    all workers.
+    change all floats of the state equally, up to rounding, and return the same
+    counters, flags and keys. If a result has a value on each worker, their mean is
+    compared, and the parameters must be equal on all workers.
 
     Each call of a step gets a copy of the arguments, so it may donate them, or update
     NNX objects and ``jax.Ref`` in place. A step of ``local_training`` stays as it was.
@@ -80,13 +81,15 @@ def compare(
         instead of a mean, a parameter that is not exchanged, a line that reads one
         worker's gradient, a ``pmean`` that sends the gradients again, or compression.
         Before an exchange of models, a result that is only logged may differ if each
-        worker computes it from its own rows; "equal" then names it.
+        worker computes it from its own rows; "equal" then names it. If the gradient of
+        a plain ``shard_map`` is n times the mean, its moments may differ by that factor
+        or its square; the plain step then also runs with the mean.
 
         It is undecided if even a right edit differs: workers rightly have their own
         noise and batch statistics, and before an exchange of models their own Adam and
         clipping. The steps have then agreed without noise and on equal rows. It is also
-        undecided if nothing moved, or if the new step's results lack the parameters.
-        Results that have no match are named.
+        undecided if nothing moved, or if the new step's results lack a part of the
+        state. Results that have no match are named.
 
         If the steps communicate, the report of :func:`bagua_jax.audit` follows.
         If arrays differ, as with a compressor, a table lists those that suffer most:
@@ -136,7 +139,7 @@ def _report(
     lowered = [step.lower(may_trace=not plain.is_per_process) for step in steps]
     state = steps[0].state
     rows = Rows.of(steps[0], results[0], new.cuts)
-    matched = matching.Matching.of(*results, state, plain.parameters, rows)
+    matched = matching.Matching.of(results, (plain, new), state, rows)
     epsilon = _epsilon(lowered[0], (state, steps[0].inputs[0]))
     has_copies = bool(matched.copies or matched.workers)
     may_average = new.exchanges_models if new.is_known else has_copies
@@ -146,8 +149,10 @@ def _report(
         allows_sums=not new.built_in,
         local_workers=new.local_workers,
         models=rows.shards if may_average else 0,
+        allows_own_keys=new.has_own_noise,
     )
-    found = verdicts.until_parameters_move(Comparison(steps, matched, rules, results))
+    first = Comparison(steps, matched, rules, results)
+    found = verdicts.until_parameters_move(first, plain)
     judge = verdicts.Judge(plain, new, rows, partitioning.is_at_risk(steps[0], lowered))
     verdict = judge.verdict(found) + wording.notes(found)
     table = _table(found) if verdict.startswith("different") else ""
@@ -157,7 +162,7 @@ def _report(
 def _table(found: Comparison) -> str:
     if wording.not_finite(found):
         return ""
-    wrong = [k for k in found.wrong if k not in found.matching.metrics]
+    wrong = filter(set(found.arrays).__contains__, found.wrong)
     return worst_arrays.table(
         {keystr(k): (found.limits[k].plain, found.moved[k]) for k in wrong}
     )
@@ -186,15 +191,21 @@ def _describe_bytes(plain: Any, new: Any) -> str:
 
 
 def _describe_unequal_start(plain: Any, new: Any) -> str:
-    """Name a parameter whose initial value differs between programs or workers."""
-    before = arrays.floats(plain)
-    after = arrays.floats(new["each"] if is_local_state(new) else new)
-    shapes = ({k: x.shape for k, x in found.items()} for found in (before, after))
-    for path, other in matching.pair_up(*shapes).items():
-        if matching.names(path) != matching.names(other):
+    """Name an array whose initial value differs between programs or workers."""
+    states = plain, new["each"] if is_local_state(new) else new
+    floats = [arrays.values(x) for x in states]
+    others = [arrays.values(x, arrays.is_discrete) for x in states]
+    containers = [*map(arrays.containers, states)]
+    pairs = pairing.pair_up(*map(_shapes, floats))
+    pairs |= pairing.pair_discrete(*map(_shapes, others), containers=containers)
+    before, after = floats[0] | others[0], floats[1] | others[1]
+    for path, other in pairs.items():
+        if pairing.names(path) != pairing.names(other):
             continue
         x, y = before[path], after[other]
         if y.shape != x.shape and not arrays.has_equal_rows(y):
+            if path in others[0]:  # such as a key for each worker
+                continue
             return (
                 f"the workers start with different values of {keystr(path)}. Draw the "
                 "parameters with the same key on all workers."
@@ -202,3 +213,7 @@ def _describe_unequal_start(plain: Any, new: Any) -> str:
         if np.any((x != y) & (x == x)):
             return f"the programs start with different values of {keystr(path)}."
     return ""
+
+
+def _shapes(found: arrays.Floats) -> pairing.Shapes:
+    return {k: x.shape for k, x in found.items()}

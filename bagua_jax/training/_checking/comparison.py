@@ -33,6 +33,7 @@ class Rules(NamedTuple):
             it is a constant, such as the number of rows.
         models: the number of models that each call may add up. That rounds the weights,
             and not only their updates.
+        allows_own_keys: whether each worker may advance a key in its own way.
     """
 
     rtol: float
@@ -40,6 +41,7 @@ class Rules(NamedTuple):
     allows_sums: bool
     local_workers: int
     models: int
+    allows_own_keys: bool
 
 
 class Comparison:
@@ -51,7 +53,7 @@ class Comparison:
         plain: the results of the plain step.
         new: those of the new step that it has, too; by the same paths.
         moved: their changes in the new step.
-        sums: the numbers among them that are sums, and over how many workers.
+        sums: the numbers and counts that are sums, and over how many workers.
         apart: the arrays that differ between workers in the new step only.
     """
 
@@ -71,23 +73,28 @@ class Comparison:
         new = matching.of_new(results[1], self.plain)
         self.new = _values(new)
         self.start = matching.start(steps[0].state)
+        discrete = set(map(matching.carried.get, matching.discrete))
+        floats = {k: x for k, x in self.start.items() if k not in discrete}
         self._earlier = {
-            k: earlier_value(x, self.start)
-            for k, x in self.plain.items()
+            k: self._earlier_value(k, floats)
+            for k in self.plain
             if k not in matching.metrics
         }
         self.moved = self._changes(self.new, self.start)
         additions = rules.models * steps[0].calls
         self._exact = {
-            k: Tolerance.of(self.plain[k], x, rules.rtol, additions)
+            k: Tolerance.of(
+                self.plain[k], x, 0 if k in matching.discrete else rules.rtol, additions
+            )
             for k, x in self._changes(self.plain, self.start).items()
         }
         self.sums = self._find_sums()
         for k, count in self.sums.items():
             self.moved[k] = count * self.moved[k]
+        carried = [k for k in self.discrete if k not in matching.logs]
         self.apart = [
             k
-            for k in self.arrays
+            for k in (*self.arrays, *carried)
             if self._is_apart(k, new[k]) and not self._is_apart(k, plain[k])
         ]
 
@@ -105,8 +112,14 @@ class Comparison:
 
     @property
     def arrays(self) -> list[Path]:
-        """The results of both steps, except for the metrics."""
-        return [k for k in self.new if k not in self.matching.metrics]
+        """The floating-point results of both steps, except for the metrics."""
+        others = {*self.matching.metrics, *self.matching.discrete}
+        return [k for k in self.new if k not in others]
+
+    @property
+    def discrete(self) -> list[Path]:
+        """The integers, booleans and keys that both steps return."""
+        return [k for k in self.new if k in self.matching.discrete]
 
     @functools.cached_property
     def limits(self) -> dict[Path, Tolerance]:
@@ -121,9 +134,12 @@ class Comparison:
 
     @functools.cached_property
     def wrong(self) -> list[Path]:
-        """The results that differ: the loss, then arrays, then the other metrics."""
+        """The results that differ: the loss, arrays, other metrics, and the rest."""
         loss, *others = self.matching.metrics
-        paths = [loss, *self.arrays, *others]
+        paths = [loss, *self.arrays, *others, *self.discrete]
+        if self.rules.allows_own_keys:
+            own = self.matching.keys.intersection(self.apart)
+            paths = [k for k in paths if k not in own]
         return [k for k in paths if not self.limits[k].allows(self.moved[k])]
 
     @property
@@ -144,6 +160,8 @@ class Comparison:
 
     def is_kept(self, k: Path) -> bool:
         """Return whether the new step returns an array of the state as it got it."""
+        if k in self.matching.discrete:
+            return self._earlier[k] is not None and not self.moved[k].any()
         starts = () if k in self.matching.logs else self.start.values()
         return any(np.array_equal(self.new[k], x) for x in starts)
 
@@ -153,7 +171,7 @@ class Comparison:
         The first array that differs shows that, or one with the shape of a parameter,
         such as Adam's first moment.
         """
-        wrong = [k for k in self.wrong if k not in self.matching.metrics]
+        wrong = [*filter(set(self.arrays).__contains__, self.wrong)]
         shapes = {self.plain[k].shape for k in self.matching.parameters}
         telling = wrong[:1] + [k for k in wrong[1:] if self.plain[k].shape in shapes]
         factors = [self.limits[k].factor(self.moved[k]) or 0 for k in telling]
@@ -174,6 +192,13 @@ class Comparison:
         results = _values(self.matching.of_plain(plain.run()))
         return self._changes(results, self.matching.start(plain.state))
 
+    def _earlier_value(self, k: Path, floats: Floats) -> Path | None:
+        path = self.matching.carried.get(k)
+        if k not in self.matching.discrete:
+            return earlier_value(self.plain[k], floats, path)
+        fits = path in self.start and self.start[path].shape == self.plain[k].shape
+        return path if fits else None
+
     def _changes(self, results: Floats, start: Floats) -> Floats:
         return {
             k: change(results[k], start, self._earlier.get(k))
@@ -185,12 +210,15 @@ class Comparison:
         counts = (
             dict.fromkeys(self.new, self.rules.local_workers) | self.matching.workers
         )
-        has_arrays = any(x.ndim for x in self.new.values())  # they show the gradients
+        has_arrays = any(
+            self.new[k].ndim for k in self.arrays
+        )  # they show the gradients
         return {
             k: count
             for k, count in counts.items()
             if self.rules.allows_sums and has_arrays and count
-            if not self.new[k].ndim and k not in self.matching.parameters
+            if not self.new[k].ndim or k in self.matching.discrete
+            if k not in self.matching.parameters
             if not self._exact[k].allows(self.moved[k])
             if self._exact[k].allows(count * self.moved[k])
         }

@@ -15,17 +15,21 @@ from bagua_jax.training._checking import arrays
 from bagua_jax.training._checking.arrays import Floats, Path, finite
 
 
-def earlier_value(after: np.ndarray, state: Floats) -> Path | None:
+def earlier_value(after: np.ndarray, state: Floats, own: Path | None) -> Path | None:
     """Find the array of the state that a result updates; None for a new array.
 
-    It is the nearest array of that shape, if that is nearer than zero.
+    It is the one at its ``own`` place, unless zero is nearer, as for gradients in the
+    place of parameters. Otherwise it is the nearest array of that shape, if that is
+    nearer than zero.
     """
     at = np.linspace(0, after.size - 1, min(after.size, 256)).astype(int)
-    sample = lambda x: finite(x.flat[at])  # noqa: E731
-    starts = {k: sample(x) for k, x in state.items() if x.shape == after.shape}
-    starts |= {None: np.zeros(len(at))}
-    own = sample(after)
-    return min(starts, key=lambda k: float(np.linalg.norm(own - starts[k])))
+    sample = after.flat[at]
+    starts = {k: x.flat[at] for k, x in state.items() if x.shape == after.shape}
+    distances = {k: distance(sample, x) for k, x in starts.items()}
+    distances |= {None: distance(sample, np.zeros(()))}
+    if own is not None and distances.get(own, np.inf) <= distances[None]:
+        return own
+    return min(distances, key=distances.__getitem__)
 
 
 def change(after: np.ndarray, state: Floats, start: Path | None) -> np.ndarray:

@@ -24,6 +24,9 @@ class Program:
         is_per_process: whether it is a ``pmap`` over several processes. JAX traces that
             on the devices of this process alone.
         parameters: the paths of the arrays in the state that gradients are added to.
+        computed: those of the arrays that it computes.
+        passed_on: those of the arrays that it returns as it got them.
+        unexchanged: those of the arrays that no algorithm changes.
         placements: those of the algorithms in it, such as ``"weight"``.
         algorithms: their names.
         has_compressor: whether ``exchange=`` sends something without an algorithm.
@@ -47,6 +50,9 @@ class Program:
     local_workers: int = 0
     is_per_process: bool = False
     parameters: set[Path] = dataclasses.field(default_factory=set)
+    computed: set[Path] = dataclasses.field(default_factory=set)
+    passed_on: set[Path] = dataclasses.field(default_factory=set)
+    unexchanged: set[Path] = dataclasses.field(default_factory=set)
     placements: set[str] = dataclasses.field(default_factory=set)
     algorithms: set[str] = dataclasses.field(default_factory=set)
     has_compressor: bool = False

@@ -41,9 +41,20 @@ def follow(closed: Any, are_copies: Sequence[bool], program: Program) -> None:
 
 def algorithms_in(jaxpr: Any) -> set[str]:
     """Return the names of the algorithms that a jaxpr runs."""
-    stacks = {str(eqn.source_info.name_stack) for eqn in forms.all_equations(jaxpr)}
-    scopes = {name for stack in stacks for name in _SCOPE.findall(stack)}
-    return {name.partition(".")[2] for name in scopes & PLACEMENTS.keys()}
+    return set().union(*map(algorithms_of, forms.all_equations(jaxpr)))
+
+
+def algorithms_of(eqn: Any) -> set[str]:
+    """Return the names of the algorithms that an equation is a part of."""
+    scopes = _SCOPE.findall(str(eqn.source_info.name_stack))
+    return {name.partition(".")[2] for name in scopes if name in PLACEMENTS}
+
+
+def repeated_sums(body: forms.Body) -> set[tuple[int, int]]:
+    """Find the user's sums of gradients that JAX has summed, as (id of eqn, input)."""
+    reader = _Reader(Program())
+    reader.run(body, [_ANY] * len(body.jaxpr.invars), _Place())
+    return {place for place, x in reader.messages.items() if x.is_repeated_sum}
 
 
 class _Sender(NamedTuple):
@@ -106,6 +117,11 @@ class _Message(NamedTuple):
     count: int  # of devices
     senders: frozenset[_Sender]  # the collectives that have made it equal on them
 
+    @property
+    def is_repeated_sum(self) -> bool:
+        """Whether the user averages a gradient that JAX has summed."""
+        return self.kind == "user" and any(x.kind == "gradient" for x in self.senders)
+
 
 class _Reader:
     """Follows marks through a jaxpr, and fills in a :class:`Program`."""
@@ -114,10 +130,11 @@ class _Reader:
         self._program = program
         self._ignores_noise = ignores_noise
         # A loop is read several times, and its last reading counts.
-        self._messages: dict[tuple[int, int], _Message] = {}
+        self.messages: dict[tuple[int, int], _Message] = {}
         self._is_own_draw: dict[int, bool] = {}
         self._given: set[str] = set()  # axes along which the algorithm's floats differ
         self._scattered: set[str] = set()  # axes along which gradients become shards
+        self._backward_lines: set[str] = set()  # of transposed sums of single numbers
 
     def read(self, body: forms.Body, inputs: Sequence[_Mark]) -> None:
         """Note the facts of a whole step."""
@@ -136,7 +153,7 @@ class _Reader:
 
     def _conclude(self) -> None:
         """Note the facts that need all equations."""
-        program, messages = self._program, self._messages.values()
+        program, messages = self._program, self.messages.values()
         program.has_own_noise = any(self._is_own_draw.values())
         program.has_same_noise = not all(self._is_own_draw.values())
         exchanged = [x for x in messages if x.kind == "algorithm"]
@@ -147,8 +164,11 @@ class _Reader:
                     twice[line] += message.elements
                 elif (kind, message.kind) == ("algorithm", "user"):
                     twice[message.line] += message.elements
-                elif (kind, message.kind) == ("gradient", "user"):
-                    program.averages_a_sum = message.count
+        # The gradient of a loss that has its own pmean is the mean.
+        means = {x.line for x in messages if x.kind == "loss" and x.elements == 1}
+        if means.isdisjoint(self._backward_lines):
+            counts = [x.count for x in messages if x.is_repeated_sum and x.elements > 1]
+            program.averages_a_sum = max(counts, default=0)
         if twice.total() >= _LARGE * sum(x.elements for x in exchanged) and twice:
             program.sent_twice = twice.most_common(1)[0][0]
         axes = frozenset().union(*(x.axes for x in exchanged))
@@ -171,6 +191,12 @@ class _Reader:
 
     def _equation(self, eqn: Any, found: list[_Mark], place: _Place) -> Sequence[_Mark]:
         form = forms.nested(eqn)
+        if (
+            place.in_backward
+            and eqn.primitive.name == "pvary"
+            and eqn.invars[0].aval.size == 1
+        ):
+            self._backward_lines.add(marks.line(eqn))
         if place.in_algorithm:
             self._note_readers(eqn.invars, found)
             found = [_Mark(mark.differs, mark.senders) for mark in found]
@@ -266,15 +292,24 @@ class _Reader:
         outputs = []
         for k, (x, mark) in enumerate(zip(eqn.invars, found, strict=True)):
             is_own = not axes.isdisjoint(mark.differs)
-            is_array = x.aval.size > 1  # a mean of a number, such as the loss, is free
-            senders = frozenset(s for s in mark.senders if s.axis in axes and is_array)
+            # A mean of a number, such as the loss, is free; but it may be a gradient.
+            is_array = x.aval.size > 1
+            senders = frozenset(
+                s
+                for s in mark.senders
+                if s.axis in axes and (is_array or s.kind == "gradient")
+            )
             message = _Message(x.aval.size, kind, line, axes, count, senders)
-            self._messages[id(eqn), k] = message
+            self.messages[id(eqn), k] = message
             if not is_for_all and not place.in_algorithm:
                 mark = _join([mark, _Mark(axes)])
             elif is_for_all and is_own:
-                senders = {_Sender(axis, kind, line) for axis in axes if is_array}
+                is_noted = is_array or kind == "gradient"
+                senders = {_Sender(axis, kind, line) for axis in axes if is_noted}
                 mark = _Mark(mark.differs - axes, mark.senders | senders)
+            elif message.is_repeated_sum:  # it is repeated only once
+                summed = {s for s in senders if s.kind == "gradient"}
+                mark = mark._replace(senders=mark.senders - summed)
             outputs.append(mark)
         if len(outputs) == len(eqn.outvars):
             return outputs

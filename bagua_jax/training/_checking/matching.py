@@ -2,22 +2,32 @@
 
 import dataclasses
 import functools
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import jax
 import numpy as np
+import optax
 from jax.tree_util import SequenceKey, keystr
 
 from bagua_jax.training._checking import arrays
 from bagua_jax.training._checking.arrays import Floats, Mean, Path
+from bagua_jax.training._checking.facts import Program
+from bagua_jax.training._checking.pairing import (
+    Shapes,
+    is_of,
+    is_ours,
+    names,
+    pair_discrete,
+    pair_up,
+)
 from bagua_jax.training._checking.rows import Rows
-from bagua_jax.training._checking.steps import IN_PLACE, Results
+from bagua_jax.training._checking.steps import Results
 from bagua_jax.training._local.analysis import calling
 from bagua_jax.training._local.state.layout import is_local_state
 
-Shapes = Mapping[Path, tuple[int, ...]]
+# The manual replaces their wrappers by `accumulate` and `skip_not_finite`.
+_REPLACED = {optax.MultiStepsState, optax.ApplyIfFiniteState}
 
 
 def states_of(state: Any, plain_step: Any, new_step: Any, inputs: tuple) -> tuple:
@@ -45,58 +55,8 @@ def _paths(tree: Any) -> set[Path]:
 
 def _is_of_exchange(part: Any) -> bool:
     """Return whether this is the result of ``exchange_state`` or an algorithm's."""
-    is_ours = type(part).__module__.startswith("bagua_jax.")
     is_empty = hasattr(part, "_fields") and not jax.tree.leaves(part)
-    return isinstance(part, Mapping) or is_ours or is_empty
-
-
-def pair_up(plain: Shapes, new: Shapes) -> dict[Path, Path]:
-    """Map paths of the plain arrays to those of the new ones.
-
-    The new step may nest its results differently: Adam's moments move when an algorithm
-    is chained before it. So arrays are paired in order by the names in their paths, if
-    both steps have equally many of them; the others by their whole path, or else by its
-    last name. A new array may have a worker axis.
-    """
-    pairs: dict[Path, Path] = {}
-    for label in (names, lambda k: k, lambda k: names(k)[-1:]):
-        for left, right in _groups(plain, new, pairs, label):
-            fit = all(map(_fits, map(plain.get, left), map(new.get, right)))
-            if fit and len(left) == len(right):
-                pairs.update(zip(left, right, strict=True))
-                continue
-            for axes in (0, 1):
-                for shape in dict.fromkeys(plain[k] for k in left):
-                    taken = set(pairs.values())
-                    ours = [k for k in left if plain[k] == shape and k not in pairs]
-                    theirs = [
-                        k for k in right if new[k][axes:] == shape and k not in taken
-                    ]
-                    if len(ours) == len(theirs):
-                        pairs.update(zip(ours, theirs, strict=True))
-    return {path: pairs[path] for path in plain if path in pairs}
-
-
-def _groups(
-    plain: Shapes, new: Shapes, pairs: dict[Path, Path], label: Callable[[Path], Any]
-) -> Iterator[tuple[list[Path], list[Path]]]:
-    """Group the paths that are not paired yet."""
-    groups = defaultdict(lambda: ([], []))
-    for side, done in enumerate((set(pairs), set(pairs.values()))):
-        for path in (plain, new)[side]:
-            if path not in done:
-                groups[label(path)][side].append(path)
-    return iter(groups.values())
-
-
-def names(path: Path) -> Path:
-    """Return a path without its positions in sequences."""
-    path = path[1:] if path[:1] == (IN_PLACE,) else path
-    return tuple(k for k in path if not isinstance(k, SequenceKey))
-
-
-def _fits(plain: Any, new: Any) -> bool:
-    return plain in (new, new[1:])
+    return isinstance(part, Mapping) or is_of("bagua_jax", type(part)) or is_empty
 
 
 @dataclasses.dataclass(frozen=True)
@@ -109,7 +69,15 @@ class Matching:
             first.
         logs: the results that are known to be neither the loss nor a part of the state.
         parameters: the results that are known to be trained parameters.
+        of_optax: the results that are a part of a state of optax.
+        carried: the path in the old state, for each result at the place of a state.
+        discrete: the integers, booleans and keys.
+        keys: the keys among them.
         unmatched: the arrays that only the plain step has.
+        lost: those of them that are a part of the state, and have no substitute.
+        dropped: the parts of the state that the plain step computes, and the new one is
+            known to pass on.
+        unexchanged: those that no algorithm of the new step changes.
         stacked: the results that have a device axis in the plain step.
         workers: the length of the worker axis of a result, if only the new step has it.
         copies: as in :class:`.Rows`.
@@ -119,7 +87,14 @@ class Matching:
     metrics: list[Path]
     logs: set[Path]
     parameters: set[Path]
+    of_optax: set[Path]
+    carried: dict[Path, Path]
+    discrete: set[Path]
+    keys: set[Path]
     unmatched: list[Path]
+    lost: list[Path]
+    dropped: list[Path]
+    unexchanged: set[Path]
     stacked: set[Path]
     workers: dict[Path, int]
     copies: int
@@ -127,49 +102,61 @@ class Matching:
     @classmethod
     def of(
         cls,
-        plain: Results,
-        new: Results,
+        results: tuple[Results, Results],
+        programs: tuple[Program, Program],
         state: Any,
-        parameters: Collection[Path],
         rows: Rows,
     ) -> "Matching":
-        """Match the results; ``parameters`` are paths in the plain step's ``state``.
+        """Match the results of the plain and the new step; ``state`` is the plain one.
 
         Raises:
             ValueError: if the steps have no number in common.
         """
-        state_at = plain.state_at or ()
-        own = [k for k, x in arrays.leaves(state).items() if arrays.is_float(x)]
-        places = {(), (SequenceKey(0),), state_at}
-        carried = {(*place, *k) for k in own for place in places}
-        ours = {k: x.value.shape for k, x in plain.values.items()}
-        theirs = {k: x.value.shape for k, x in new.values.items()}
-        stacked = _with_device_axis(ours, carried, rows)
-        ours = {k: shape[k in stacked :] for k, shape in ours.items()}
-        pairs = pair_up(ours, theirs)
-        scalars = [k for k in pairs if not ours[k]]
+        plain, new = results
+        leaves = arrays.leaves(state)
+        own = [k for k, x in leaves.items() if arrays.is_float(x)]
+        places = (), (SequenceKey(0),), plain.state_at or ()
+        carried = {(*place, *k): k for place in places for k in leaves}
+        stacked = _with_device_axis(plain, carried, rows)
+        ours = {k: x.value.shape[k in stacked :] for k, x in plain.values.items()}
+        pairs = _pair_results(ours, plain, new)
+        scalars = [k for k in pairs if not ours[k] and k not in plain.discrete]
         if not scalars:
-            raise ValueError(
-                "compare: both steps must return the loss, a floating-point number or "
-                "one for each device, at the same position of their outputs; got "
-                f"{[*map(keystr, ours)][-5:]} and {[*map(keystr, theirs)][-5:]}."
-            )
+            raise _no_loss(plain, new)
         metrics = [k for k in scalars if k not in carried] or scalars[-1:]
         metrics.sort(key=lambda k: "loss" not in keystr(names(k)[-1:]).lower())
         has_state = any(all((*place, *k) in ours for k in own) for place in places)
-        logs = pairs.keys() - carried if own and has_state else set(metrics)
+        logs = pairs.keys() - carried.keys() if own and has_state else set(metrics)
+        of_optax = {
+            k for k in ours if any(is_of("optax", x) for x in plain.containers[k])
+        }
+        replaced = {
+            k
+            for k, types in plain.containers.items()
+            if _REPLACED.intersection(types) or is_ours(types)
+        }
+        if any("optimizer" in x for x in programs[1].placements):
+            replaced |= of_optax
+        unmatched = [k for k in ours if k not in pairs]
+        computed = _among(plain, programs[0].computed)
+        passed_on = _among(new, programs[1].passed_on)
+        unexchanged = _among(new, programs[1].unexchanged)
+        shapes = {k: new.values[pairs[k]].value.shape for k in pairs.keys() - stacked}
         return cls(
             pairs=pairs,
             metrics=metrics,
-            logs=logs - {metrics[0]},
-            parameters={(*state_at, *k) for k in parameters} & ours.keys(),
-            unmatched=[k for k in ours if k not in pairs],
+            logs=logs - {metrics[0], *plain.keys},
+            parameters=_among(plain, programs[0].parameters),
+            of_optax=of_optax,
+            carried={k: carried[k] for k in ours if k in carried},
+            discrete=plain.discrete,
+            keys=plain.keys,
+            unmatched=[k for k in unmatched if k not in replaced & plain.discrete],
+            lost=[k for k in unmatched if k in carried and k not in replaced],
+            dropped=[k for k in pairs if k in computed and pairs[k] in passed_on],
+            unexchanged={k for k in pairs if pairs[k] in unexchanged},
             stacked=stacked,
-            workers={
-                k: theirs[pairs[k]][0]
-                for k in pairs.keys() - stacked
-                if theirs[pairs[k]] != ours[k]
-            },
+            workers={k: shape[0] for k, shape in shapes.items() if shape != ours[k]},
             copies=rows.copies,
         )
 
@@ -198,24 +185,52 @@ class Matching:
 
     def start(self, state: Any) -> Floats:
         """Return the workers' mean of the plain step's state."""
+        found = arrays.values(state) | arrays.values(state, arrays.is_discrete)
         return {
             k: _over_devices(x).value if self.copies and x.ndim else x
-            for k, x in arrays.floats(state).items()
+            for k, x in found.items()
         }
+
+
+def _pair_results(shapes: Shapes, plain: Results, new: Results) -> dict[Path, Path]:
+    """Pair the floats, and then the other results; ``shapes`` are the plain step's."""
+    theirs = {k: x.value.shape for k, x in new.values.items()}
+    sides = (shapes, plain.discrete), (theirs, new.discrete)
+    floats = ({k: x[k] for k in x if k not in discrete} for x, discrete in sides)
+    others = ({k: x[k] for k in x if k in discrete} for x, discrete in sides)
+    containers = plain.containers, new.containers
+    return pair_up(*floats) | pair_discrete(*others, containers=containers)
+
+
+def _among(results: Results, paths: set[Path]) -> set[Path]:
+    """Turn paths in a step's state into those of its results."""
+    return {(*(results.state_at or ()), *k) for k in paths} & results.values.keys()
+
+
+def _no_loss(*results: Results) -> ValueError:
+    plain, new = ([keystr(k) for k in x.values if k not in x.discrete] for x in results)
+    return ValueError(
+        "compare: both steps must return the loss, a floating-point number or one for "
+        f"each device, at the same position of their outputs; got {plain[-5:]} and "
+        f"{new[-5:]}."
+    )
 
 
 def _over_devices(rows: np.ndarray) -> Mean:
     return Mean.of(arrays.of_all_processes(rows))
 
 
-def _with_device_axis(shapes: Shapes, carried: set[Path], rows: Rows) -> set[Path]:
+def _with_device_axis(plain: Results, carried: Mapping, rows: Rows) -> set[Path]:
     """Return the results of the plain step that have a row for each device.
 
     A step whose state has no such axis may still return a loss for each device.
     """
+    shapes = {k: x.value.shape for k, x in plain.values.items()}
     if rows.copies:
         return {k for k, shape in shapes.items() if shape[:1] == (rows.copies,)}
-    others = {k: shape for k, shape in shapes.items() if k not in carried}
-    if () in others.values():
+    others = {
+        k: x for k, x in shapes.items() if k not in carried and k not in plain.keys
+    }
+    if any(shape == () and k not in plain.discrete for k, shape in others.items()):
         return set()
     return {k for k, shape in others.items() if shape == (rows.own_shards,)}

@@ -9,8 +9,10 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from bagua_jax.training._checking.arrays import Path
 from bagua_jax.training._local import step
 from bagua_jax.training._local.analysis import batches
+from bagua_jax.training._local.arrays import trees
 from bagua_jax.training._local.state.layout import is_local_state
 from bagua_jax.training._local.step import LocalStep
 from bagua_jax.training._local.variant import split_inputs
@@ -37,6 +39,19 @@ class Call(NamedTuple):
         form, types = split_inputs(self.inputs, self.named)[1]
         axes = self.step._settings.batch_axes
         return batches.divide(list(types), form, axes, self.step.workers)
+
+    def of_worker(self) -> tuple[Any, Any, tuple, dict]:
+        """Return the step that each worker runs, the types of its state, and inputs."""
+        ordinary = self.step._layout.ordinary
+        state = ordinary.unflatten(ordinary.types)
+        return self.step._settings.train_step, state, self.inputs, self.named
+
+    def unexchanged(self) -> set[Path]:
+        """Return the paths of the arrays in the state that ``params=`` leaves out."""
+        layout = self.step._layout
+        form, selected = layout.ordinary.form, set(layout.params.indices)
+        paths = form.pick(trees.paths(form.structure))
+        return {path for k, path in enumerate(paths) if k not in selected}
 
     @property
     def built_in(self) -> list[str]:

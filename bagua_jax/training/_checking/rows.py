@@ -151,5 +151,5 @@ def _count_copies(plain: Step, results: Results) -> int:
             return checks.is_pmapped(plain.function) and arrays.has_equal_rows(before)
         return arrays.has_equal_rows(before) and arrays.has_equal_rows(after.value)
 
-    stacks = [is_stack(k, x) for k, x in arrays.floats(plain.state).items() if x.ndim]
+    stacks = [is_stack(k, x) for k, x in arrays.values(plain.state).items() if x.ndim]
     return count if 2 * sum(stacks) > len(stacks) else 0

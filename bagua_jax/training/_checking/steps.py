@@ -10,7 +10,7 @@ import jax
 import numpy as np
 
 from bagua_jax.training._checking import arrays
-from bagua_jax.training._checking.arrays import Mean, Path
+from bagua_jax.training._checking.arrays import Containers, Mean, Path
 from bagua_jax.training._checking.rehearsal import Rehearsal
 from bagua_jax.training._local.analysis import calling
 from bagua_jax.training._local.arrays import objects, trees
@@ -20,10 +20,13 @@ IN_PLACE = jax.tree_util.GetAttrKey("state")  # starts the paths of in-place res
 
 
 class Results(NamedTuple):
-    """The floating-point results of a step."""
+    """The arrays and numbers that a step returns."""
 
     values: dict[Path, Mean]  # with their worker axes
     state_at: Path | None  # where the new state is among them
+    discrete: set[Path]  # the integers, booleans and keys
+    keys: set[Path]
+    containers: dict[Path, Containers]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -103,10 +106,12 @@ class Step:
         jax.block_until_ready(result)  # two steps in flight can deadlock (jax 0.10)
         state_at, new_state = find_state(result, state)
         found: dict[Path, Any] = {}
+        containers = arrays.containers(result)
         for path, part in jax.tree.leaves_with_path(result, lambda x: x is new_state):
             if path == state_at and is_local_state(part):
                 part = part["each"]
-            found |= {(*path, *k): x for k, x in arrays.leaves(part).items()}
+                containers |= _below(path, arrays.containers(part))
+            found |= _below(path, arrays.leaves(part))
         kept = {id(x) for x in (*before.values(), *found.values())}
         in_place = {
             (IN_PLACE, *k): x
@@ -114,8 +119,13 @@ class Step:
             if id(x) not in kept or (isinstance(x, jax.Ref) and state_at is None)
         }
         if in_place:
-            return _Outcome(found | in_place, (IN_PLACE,), state)
-        return _Outcome(found, state_at, new_state)
+            containers |= _below((IN_PLACE,), arrays.containers(state))
+            return _Outcome(found | in_place, (IN_PLACE,), state, containers)
+        return _Outcome(found, state_at, new_state, containers)
+
+
+def _below(path: Path, found: dict[Path, Any]) -> dict[Path, Any]:
+    return {(*path, *k): x for k, x in found.items()}
 
 
 class _Outcome(NamedTuple):
@@ -124,10 +134,18 @@ class _Outcome(NamedTuple):
     leaves: dict[Path, Any]
     state_at: Path | None
     state: Any
+    containers: dict[Path, Containers]
 
     def read(self) -> Results:
-        floats = {k: x for k, x in self.leaves.items() if arrays.is_float(x)}
-        return Results({k: arrays.read(x) for k, x in floats.items()}, self.state_at)
+        discrete = {k for k, x in self.leaves.items() if arrays.is_discrete(x)}
+        values = {
+            k: arrays.read(x)
+            for k, x in self.leaves.items()
+            if k in discrete or arrays.is_float(x)
+        }
+        keys = {k for k in discrete if arrays.is_key(self.leaves[k])}
+        containers = {k: self.containers.get(k, ()) for k in values}
+        return Results(values, self.state_at, discrete, keys, containers)
 
 
 def find_state(result: Any, state: Any) -> tuple[Path | None, Any]:

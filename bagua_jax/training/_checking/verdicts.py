@@ -17,21 +17,25 @@ from bagua_jax.training._checking.comparison import Comparison
 from bagua_jax.training._checking.differences import Tolerance
 from bagua_jax.training._checking.facts import Program
 from bagua_jax.training._checking.rows import Rows, divided
+from bagua_jax.training._checking.summing import Factor
 
 _MOST_CALLS = 128  # until a parameter moves: two updates of 64 micro-batches
-_ADAM_ERROR = 0.01  # of its update, if the gradients are scaled and its epsilon is not
 
 
-def until_parameters_move(first: Comparison) -> Comparison:
+def until_parameters_move(first: Comparison, plain: Program) -> Comparison:
     """Compare more calls if the first one only prepares an update.
 
     At the learning rate 0 and among micro-batches, one call cannot show whether workers
-    that differ will agree on the parameters.
+    that differ will agree on the parameters, or whether a summed gradient changes them.
     """
     matching = first.matching
     parameters = matching.parameters
-    is_open = parameters and first.has_states and (first.apart or matching.unmatched)
-    if not is_open or not first.is_finite or any(map(first.has_moved, parameters)):
+    if not parameters or not first.has_states or not first.is_finite:
+        return first
+    if any(map(first.has_moved, parameters)):
+        return first
+    unmatched = set(matching.unmatched) - matching.discrete
+    if not (first.apart or unmatched or (plain.averages_a_sum and first.wrong)):
         return first
     runs = itertools.islice(first.steps[0].runs(), _MOST_CALLS)
     for calls, results in enumerate(map(matching.of_plain, runs), 1):
@@ -61,7 +65,11 @@ class Judge:
         if text := wording.not_finite(found):
             return text
         shapes = divided(found.steps[0], self.plain.cuts)
-        if cause := causes.in_program(self.new, shapes) or self._hidden_by_mean(found):
+        if cause := causes.in_program(self.new, shapes):
+            return f"different: {cause}"
+        for k in filter(found.has_moved, found.matching.dropped):
+            return wording.mistake(found, causes.of_old_state(k), k)
+        if cause := self._hidden_by_mean(found):
             return f"different: {cause}"
         if not found.wrong:
             cause = causes.of_idle_check(self.plain, self.new)
@@ -78,15 +86,31 @@ class Judge:
 
     def _of_difference(self, found: Comparison) -> str:
         """Explain a difference between steps that XLA has compiled rightly."""
-        if self._differs_only_in_moments(found):
-            return (
-                f"equal: {wording.same_loss(found)}, and so are the parameters. The "
-                "optimizer's state is smaller here: "
-                f"{causes.of_summed_gradient(self.plain)}."
-            )
+        factor = Factor(found, self.plain.averages_a_sum)
+        if factor.is_harmless:
+            return wording.agreement_but_for_moments(found, self._sum)
+        if text := self._of_factor(factor):
+            return text
+        rest = factor.rest
         if self.plain.draws or self.new.has_own_noise:
-            return self._with_noise(found)
-        return self._explain(found, found)
+            text = self._with_noise(rest)
+        else:
+            text = self._explain(rest, rest)
+        if factor.is_shown and self._sum not in text:
+            text += f" Also, {self._sum}."
+        return text
+
+    def _of_factor(self, factor: Factor) -> str:
+        """Give the verdict if the plain step's sum may be the only difference."""
+        if factor.explains_all:
+            return wording.mistake(factor.found, causes.of_factor(self.plain))
+        if factor.may_be_epsilon:
+            return wording.expected(factor.found, f"{self._sum}. {causes.NO_CLIPPING}")
+        return ""
+
+    @property
+    def _sum(self) -> str:
+        return causes.of_summed_gradient(self.plain)
 
     @property
     def _has_own_gradients(self) -> bool:
@@ -96,31 +120,24 @@ class Judge:
     def _hidden_by_mean(self, found: Comparison) -> str:
         """Name an array that differs between the workers, and should not."""
         matching = found.matching
-        for k in filter(matching.parameters.__contains__, found.apart):
-            return causes.of_own_model(k, found, self.new)
         with_rows = matching.stacked | matching.workers.keys()
+        if models := [*filter(matching.parameters.__contains__, found.apart)]:
+            k = next(filter(matching.unexchanged.__contains__, models), models[0])
+            if k in with_rows or k in matching.unexchanged:
+                return causes.of_own_model(k, found, self.new)
         for k in found.apart:
             if k not in with_rows and (self.new.exchanges_models or not found.wrong):
                 return f"{keystr(k)} {causes.UNDECLARED}"
+        if models:
+            return causes.of_own_model(models[0], found, self.new)
         # A loss that follows the update reads Adam's moments, which rightly differ.
         if matching.parameters and matching.loss in found.wrong:
             return ""
-        suspects = [k for k in found.apart if k in with_rows]
+        suspects = [k for k in found.apart if k in with_rows - matching.discrete]
         if (k := _read_by_next_loss(found, suspects)) is None:
             return ""
         cause = causes.of_own_model(k, found, self.new)
         return f"the loss of a second step shows that {cause}"
-
-    def _differs_only_in_moments(self, found: Comparison) -> bool:
-        """Return whether the plain gradient is n times the mean, without any effect."""
-        count, parameters = self.plain.averages_a_sum, found.matching.parameters
-        return (
-            count > 0
-            and found.matching.loss not in found.wrong
-            and found.has_factor(1 / count)
-            and any(map(found.has_moved, parameters))
-            and found.error(parameters) < _ADAM_ERROR
-        )
 
     def _with_noise(self, found: Comparison) -> str:
         """Explain a difference between steps that draw random numbers."""
@@ -139,9 +156,11 @@ class Judge:
             return wording.expected(found, causes.OWN_NOISE_OR_CLIPPING)
         if loss not in quiet.wrong and not new.has_own_noise:
             return wording.mistake(found, causes.of_other_noise(new))
-        if not quiet.wrong or self._differs_only_in_moments(quiet):
+        factor = Factor(quiet, self.plain.averages_a_sum)
+        if not quiet.wrong or factor.is_harmless:
             return wording.expected(found, causes.OWN_NOISE)
-        if (text := self._explain(quiet, quiet)).startswith("equal"):  # but for logs
+        text = self._of_factor(factor) or self._explain(factor.rest, factor.rest)
+        if text.startswith("equal"):  # but for logs
             return wording.expected(found, causes.OWN_NOISE)
         return (
             f"{text} Noise, such as dropout, differs too, and was off for these "
@@ -183,17 +202,19 @@ class Judge:
             reason = causes.OWN_CLIPPING
         else:
             reason = causes.OWN_OPTIMIZER
-        if not alike.is_finite or self._differs_only_in_moments(alike):
+        if not alike.is_finite:
             return wording.expected(found, reason)
         own_logs = self._logs_of_own_rows(alike)
-        alike = alike.without(own_logs)
+        factor = Factor(alike.without(own_logs), self.plain.averages_a_sum)
+        if factor.is_harmless or factor.may_be_epsilon:
+            return wording.expected(found, reason)
+        if factor.explains_all:
+            return wording.on_equal_rows(factor.found, causes.of_factor(self.plain))
+        alike = factor.rest
         if alike.wrong and alike.apart and not self.new.is_known:
             return wording.expected(found, causes.OWN_NOISE)
         if alike.wrong:
-            return (
-                "different: with the same rows on all workers, "
-                f"{wording.difference(alike)}: {self._fault(alike)}"
-            )
+            return wording.on_equal_rows(alike, self._fault(alike))
         if (k := self._linear_and_wrong(quiet.without(own_logs))) is not None:
             return wording.mistake(quiet, causes.of_unequal_weights(self.new), k)
         if matching.logs.issuperset(found.wrong):

@@ -13,6 +13,11 @@ def mistake(found: Comparison, cause: str, k: Path | None = None) -> str:
     return f"different: {difference(found, k)}: {cause}"
 
 
+def on_equal_rows(alike: Comparison, cause: str) -> str:
+    """Return the verdict on a mistake that shows if all workers get the same rows."""
+    return f"different: with the same rows on all workers, {difference(alike)}: {cause}"
+
+
 def expected(found: Comparison, reason: str) -> str:
     """Return the verdict on a difference that even a right edit has."""
     telling = {found.matching.loss, *found.matching.parameters}
@@ -27,9 +32,9 @@ def same_loss(found: Comparison) -> str:
     return text + " (as a sum over the workers)" * (loss in found.sums)
 
 
-def _values(found: Comparison, k: Path) -> str:
+def _values(found: Comparison, k: Path, digits: int = 6) -> str:
     plain, new = float(found.plain[k]), float(found.new[k])
-    return f"is {plain:.6g} in the plain step, {new:.6g} here"
+    return f"is {plain:.{digits}g} in the plain step, {new:.{digits}g} here"
 
 
 def difference(found: Comparison, k: Path | None = None) -> str:
@@ -39,7 +44,12 @@ def difference(found: Comparison, k: Path | None = None) -> str:
         return f"the loss {_values(found, k)}"
     if k in found.matching.metrics:
         return f"the result {keystr(k)} {_values(found, k)}"
-    text = f"{keystr(k)} differs {_distance(found.limits[k], found.moved[k])}"
+    if k not in found.matching.discrete:
+        text = f"{keystr(k)} differs {_distance(found.limits[k], found.moved[k])}"
+    elif found.plain[k].ndim:
+        text = f"{keystr(k)} differs"
+    else:
+        text = f"{keystr(k)} {_values(found, k, digits=15)}"
     if found.matching.loss in found.wrong:
         return text
     return f"{same_loss(found)}, but {text}"
@@ -104,15 +114,42 @@ def agreement_but_for_logs(found: Comparison) -> str:
     return f"{agreement(found.without(found.wrong))} {remark} from its own rows."
 
 
+def agreement_but_for_moments(found: Comparison, cause: str) -> str:
+    """Say that the steps are equal, although their gradients have another scale."""
+    if doubt := _unchecked_state(found):
+        return f"undecided: {same_loss(found)}, but {doubt}"
+    logs = ", ".join(keystr(k) for k in found.wrong if k in found.matching.logs)
+    return (
+        f"equal: {same_loss(found)}, and so are the parameters. The optimizer's state "
+        f"is smaller here{logs and f', and so is {logs}'}: {cause}."
+    )
+
+
+def _unchecked_state(found: Comparison) -> str:
+    """Name a part of the state that the new step may have lost; or return ""."""
+    for k in found.matching.lost:
+        return (
+            f"the new step lacks {keystr(k)}. Return it with the name and shape that "
+            "it has in the plain step."
+        )
+    for k in found.matching.dropped:
+        return (
+            f"only the plain step updates {keystr(k)}, which did not move by more than "
+            "rounding here. Return its new value, or compare in a step that changes it."
+        )
+    return ""
+
+
 def _doubt(found: Comparison, decisive: list[Path]) -> str:
     """Say why equal results do not show that the edit is right; or return ""."""
     parameters, unmatched = found.matching.parameters, found.matching.unmatched
+    floats = [k for k in unmatched if k not in found.matching.discrete]
     if not found.arrays:
         return (
             "the steps have no array in common, so wrong gradients would not show. "
             "Also return the new state or the gradients."
         )
-    if parameters.intersection(unmatched) or (unmatched and not decisive):
+    if parameters.intersection(unmatched) or (floats and not decisive):
         return (
             "the new step lacks arrays that would show wrong gradients. Return them "
             "with the names and shapes that they have in the plain step."
@@ -134,7 +171,7 @@ def _doubt(found: Comparison, decisive: list[Path]) -> str:
         moments = [found.plain[k] for k in decisive if k not in found.apart]
         if not any(x.shape in shapes and x.ndim >= ndim for x in moments):
             return f"no parameter moved, so a wrong exchange would not show. {later}"
-    return ""
+    return _unchecked_state(found)
 
 
 def notes(found: Comparison) -> str:
@@ -142,6 +179,9 @@ def notes(found: Comparison) -> str:
     text = ""
     if (calls := found.steps[0].calls) > 1:
         text += f" This is step {calls}, because no parameter moves before it."
+    outputs = {*found.matching.metrics, *found.matching.logs}
+    if sums := ", ".join(keystr(k) for k in found.sums if k not in outputs):
+        text += f" Each worker holds only its own part of these sums: {sums}."
     if unmatched := found.matching.unmatched:
         by_size = sorted(unmatched, key=lambda k: -found.plain[k].size)
         by_size.sort(key=lambda k: k not in found.matching.parameters)

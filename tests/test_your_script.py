@@ -256,6 +256,38 @@ def test_the_check_counts_the_bytes_of_the_real_algorithm(capsys):
     assert re.search(r"^bytes per worker: plain 98,310, new .* \(0.2\dx\)", said, re.M)
 
 
+def test_the_pages_wrapper_serves_a_step_with_its_state_in_parts():
+    def make(rate):
+        def step(params, x, count):
+            loss, grads = jax.value_and_grad(loss_fn)(params, x)
+            return optax.tree.add_scale(params, -rate, grads), loss, count + 1
+
+        return eval(re.findall(r"wrap it: `(.+)`", PAGE)[0], {"step": jax.jit(step)})
+
+    for rate, verdict in (0.1, "equal"), (0.2, "different"):
+        said = bagua_jax.compare(make(0.1), make(rate), (START, 0), rows(0))
+        assert said.startswith(verdict), said
+
+
+@pytest.mark.release
+def test_with_bfloat16_eight_bits_can_be_equal_and_a_cast_saves_nothing():
+    workers = bagua_jax.Workers.on(
+        Script("jit", "", "bytegrad()", "optax.sgd(1)").mesh, "data"
+    )
+    params = [x.astype(jax.numpy.bfloat16) for x in START]
+    x = jax.device_put(rows(0), jax.NamedSharding(workers.mesh, jax.P("data")))
+
+    def report(codec):
+        new = bagua_jax.value_and_grad(loss_fn, workers, exchange=codec)
+        steps = map(jax.jit, (jax.value_and_grad(loss_fn), new))
+        return bagua_jax.compare(*steps, params, x.astype("bfloat16"))
+
+    assert report(compressors.blockwise(8, 128, keep_zero=True)).startswith("equal")
+    sent = re.findall(r"new ([\d,]+)", report(compressors.cast("bfloat16")))[0]
+    all_reduce = 1.5 * sum(x.nbytes for x in params)  # of bfloat16, on four devices
+    assert int(sent.replace(",", "")) == pytest.approx(all_reduce, rel=0.01)
+
+
 def test_the_unedited_shard_map_has_n_times_the_mean_gradient():
     script = Script("shard_map", "", "gradient_allreduce()", "optax.sgd(0.5 / 4)")
     loss = script.test_loss(script.train(script.first, 0, 6))

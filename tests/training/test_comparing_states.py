@@ -215,7 +215,6 @@ def test_the_edit_without_a_mutation_is_not_blamed(kind, optimizer, n):
     assert said.startswith("equal") and "no match" not in said, said
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("edit", "verdict"),
     [
@@ -295,6 +294,18 @@ def test_each_worker_may_carry_its_own_key_for_its_own_noise(key):
     plain = jax.jit(make(jax.value_and_grad, lambda key: key, optax.identity()))
     said = compare(plain, new, {"params": PARAMS, "key": key(0)}, sharded(ROWS))
     assert re.match("undecided: .* its own random numbers", said), said
+
+
+def test_the_exact_mean_is_the_exchange_also_if_xla_combines_its_all_reduces():
+    def worker(params, x):
+        take = bagua_jax.value_and_grad(loss_fn, "data", has_aux=True)
+        (loss, _), grads = take(params, x)
+        return EXACT.update(grads, EXACT.init(grads))[0], pmean(loss)
+
+    specs = {"in_specs": (P(), P("data")), "out_specs": P()}
+    step = jax.jit(jax.shard_map(worker, mesh=mesh_of(), **specs))
+    said = compare(step, step, PARAMS, sharded(ROWS))
+    assert "outside of the exchange: 6 bytes" in said, said  # the loss
 
 
 # --- a plain gradient that is four times the mean ---

@@ -101,18 +101,6 @@ def test_the_exchange_is_not_listed(exchange):
     assert found.code.startswith("exact = ")
 
 
-def test_the_exact_mean_is_not_listed_if_xla_combines_its_all_reduces():
-    tx = gradient_allreduce(axis_name="data")
-
-    def one(p, x):
-        loss, grads = bagua_jax.value_and_grad(loss_fn, "data")(p, x)
-        return tx.update(grads, tx.init(p))[0], jax.lax.pmean(loss, "data")
-
-    step = jax.shard_map(one, mesh=MESH, in_specs=(P(), P("data")), out_specs=P())
-    report = bagua_jax.audit(plain(), jax.jit(step).lower(PARAMS, ROWS))
-    assert report.uncompressed_bytes == 6 and not report.largest  # only the loss
-
-
 def test_a_step_that_sends_more_says_so_and_a_resharded_result_is_explained():
     keep, gather = (
         jax.jit(lambda x: x, out_shardings=NamedSharding(MESH, spec)).lower(ROWS)

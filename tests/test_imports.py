@@ -361,6 +361,7 @@ INTERNALS = {
         "training._local.lookups",
         "training._local.analysis.marks",
         "training._local.checks.shard_rows",
+        "training._local.analysis.sources",
         "training._local.analysis.uses",
         "training._local.worker",
         "training._per_worker.mistakes",

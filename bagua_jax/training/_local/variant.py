@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import re
 from collections.abc import Callable, Collection
@@ -12,7 +13,8 @@ import optax
 from bagua_jax._internal import warning
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._storage import accepting_zeros
-from bagua_jax.training._local.analysis import batches, marks, ties, tracing, uses
+from bagua_jax.training._local import trained
+from bagua_jax.training._local.analysis import batches, marks, ties, tracing
 from bagua_jax.training._local.arrays import trees
 from bagua_jax.training._local.background.runner import Runner
 from bagua_jax.training._local.background.waiting import Exchanges
@@ -53,8 +55,12 @@ class Settings:
     doubts: list[str] = dataclasses.field(default_factory=list)  # about batch_axes
     built_in: list[str] = dataclasses.field(default_factory=list)  # see `batch_size`
     # Names of arrays, from all traces so far; see `uses`.
-    unexchanged: set[str] = dataclasses.field(default_factory=set)
     buffers: set[str] = dataclasses.field(default_factory=set)
+
+    @functools.cached_property
+    def checks(self) -> trained.Checks:
+        """The checks of ``params``. It is no field, because pickles of 0.15 lack it."""
+        return trained.Checks()
 
 
 class Signature(NamedTuple):
@@ -180,7 +186,11 @@ class Variant:
         # `dispatch` warns of an array that an edit of the state has unfrozen.
         is_edited = bool(self.differing) and layout is None
         weights = {*itertools.chain(params.indices, *tied.copies)}
-        self._note_uses(traced.jaxpr, ordinary, weights, stacked, is_edited)
+        reading = trained.Reading.of(traced.jaxpr, len(names), weights)
+        settings.buffers.update(names[k] for k in reading.used.buffers - weights)
+        unselected = _indices(stacked) - weights
+        is_quiet = is_edited or settings.workers.shape[0] == 1
+        settings.checks.warn_of_unexchanged(ordinary, reading, unselected, is_quiet)
         has_new_types = ordinary.types != given.types
         if layout is None:
             shared = settings.algorithm, settings.workers, settings.host
@@ -196,6 +206,12 @@ class Variant:
         if doubt and settings.workers.shape[0] > 1 and not settings.doubts:
             settings.doubts.append(doubt)
             warning.warn(doubt)
+
+        def with_other_flags(form):
+            return tracing.trace_own_rows(step, ordinary, form, inputs)[0].jaxpr
+
+        settings.checks.warn_of_frozen(self.layout, reading, form, with_other_flags)
+        settings.checks.warn_of_averages(self.layout, reading, settings.algorithm)
         self._report_draws(found.draws)
         whole = tracing.with_all_rows(step, ordinary, form, types)
         built_in = batch_size.warn_if_built_in(traced.jaxpr, inputs, whole)
@@ -213,34 +229,6 @@ class Variant:
             donate=settings.donate,
             undoes=settings.undoes,
         )
-
-    def _note_uses(
-        self,
-        jaxpr: Any,
-        ordinary: tracing.Ordinary,
-        weights: set[int],
-        stacked: list[bool],
-        is_quiet: bool,
-    ) -> None:
-        """Note the buffers, and warn once of trained arrays that are not exchanged."""
-        settings = self._settings
-        names = ordinary.form.names()
-        used = uses.find(jaxpr, len(names), weights)
-        settings.buffers.update(names[k] for k in used.buffers - weights)
-        trained = [
-            names[k]
-            for k in sorted(used.trained - weights)
-            if stacked[k] and not is_complex(ordinary.types[k])
-        ]
-        new = [name for name in trained if name not in settings.unexchanged]
-        settings.unexchanged.update(new)
-        if new and settings.workers.shape[0] > 1 and not is_quiet:
-            warning.warn(
-                f"local_training: the step trains {trees.listed(new)}, which params= "
-                "does not select. Such an array is never exchanged, so each worker "
-                "trains its own. Unless that is intended, select all trained networks, "
-                "as in params=lambda s: (s.actor, s.critic)."
-            )
 
     def _adopt(self, layout: Layout) -> None:
         """Take a layout, or its smaller form on the host, and warn of its faults."""

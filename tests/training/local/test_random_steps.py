@@ -239,6 +239,7 @@ def random_layout(rng):
 
 @pytest.mark.release_except("0", "1")
 @pytest.mark.filterwarnings("ignore:local_training.*each device holds")
+@pytest.mark.filterwarnings("ignore:local_training.*frozen weights")  # in a while_loop
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_random_step_in_a_random_layout_equals_the_loop(seed):
     rng = random.Random(seed)

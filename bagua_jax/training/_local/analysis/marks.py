@@ -104,7 +104,7 @@ class Flow:
             if form.is_new and self.is_own_draw(mark):
                 raise _hidden_draw(eqn)
             draws.add(Draw("", is_own=False, inside=form.name))
-        if any(map(_reads_more_than_inputs, [eqn, *inside])):
+        if any(map(reads_more_than_inputs, [eqn, *inside])):
             mark = DIFFERS | CHANGES
         return Found(marks, [mark] * len(eqn.outvars), frozenset(draws))
 
@@ -170,6 +170,14 @@ def passed_on(closed: Any) -> list[int | None]:
     return jaxprs.evaluate(jaxpr, constants, inputs, equation, lambda _: None)
 
 
+def reads_more_than_inputs(eqn: Any) -> bool:
+    """Return whether a result can depend on the host, the device, or a reference."""
+    name = eqn.primitive.name
+    reads_reference = any(hasattr(v.aval, "inner_aval") for v in eqn.invars)
+    has_effect = eqn.params.get("has_side_effect", False)
+    return reads_reference or has_effect or "callback" in name or name == "rng_uniform"
+
+
 def _union(marks: Iterable[int]) -> int:
     return functools.reduce(operator.or_, marks, 0)
 
@@ -188,11 +196,3 @@ def _hidden_draw(eqn: Any) -> ValueError:
         f"{jax.__version__}, which this version of bagua_jax does not know. Upgrade "
         'bagua_jax, or pass noise="equal" to draw the same numbers on all workers.'
     )
-
-
-def _reads_more_than_inputs(eqn: Any) -> bool:
-    """Return whether a result can depend on the host, the device, or a reference."""
-    name = eqn.primitive.name
-    reads_reference = any(hasattr(v.aval, "inner_aval") for v in eqn.invars)
-    has_effect = eqn.params.get("has_side_effect", False)
-    return reads_reference or has_effect or "callback" in name or name == "rng_uniform"

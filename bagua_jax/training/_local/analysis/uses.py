@@ -33,8 +33,17 @@ class Uses:
     is_gradient: bool = False
 
 
-def find(jaxpr: Any, count: int, weights: Iterable[int]) -> Uses:
-    """Return the trained arrays and the buffers of a traced step.
+@dataclasses.dataclass(frozen=True)
+class Found:
+    """The trained arrays, the buffers, and those that differentiated functions read."""
+
+    trained: frozenset[int]
+    buffers: frozenset[int]
+    in_loss: frozenset[int]
+
+
+def find(jaxpr: Any, count: int, weights: Iterable[int]) -> Found:
+    """Return how a traced step uses the arrays of its state.
 
     Args:
         jaxpr: from the arrays of the state and the inputs, to those of the new state.
@@ -43,10 +52,12 @@ def find(jaxpr: Any, count: int, weights: Iterable[int]) -> Uses:
     """
     inputs = [Uses(frozenset([k])) for k in range(count)]
     inputs += [Uses()] * (len(jaxpr.in_avals) - count)
-    new = _Reader({*weights}).run(forms.Body.of(jaxpr), inputs)
-    return Uses(
+    reader = _Reader(frozenset(weights), set())
+    new = reader.run(forms.Body.of(jaxpr), inputs)
+    return Found(
         trained=frozenset(k for k in range(count) if k in new[k].trained),
         buffers=frozenset(k for k in range(count) if k in new[k].buffers),
+        in_loss=frozenset(reader.in_loss),
     )
 
 
@@ -63,6 +74,7 @@ def _union(*values: Uses) -> Uses:
 class _Reader:
     """Runs a jaxpr on :class:`Uses`, with one iteration of each loop."""
 
+    weights: frozenset[int]  # the arrays that are known to be weights
     in_loss: set[int]  # the arrays that differentiated functions have read so far
 
     def run(self, body: forms.Body, inputs: Sequence[Uses]) -> list[Uses]:
@@ -98,7 +110,7 @@ class _Reader:
         if name not in ("add", "sub"):
             return whole
         # A sum ends a moment's way into the weights, and a buffer's into an average.
-        weights = whole.sources & self.in_loss
+        weights = whole.sources & self.in_loss | whole.sources & self.weights
         if whole.is_gradient and weights:
             return Uses(weights, whole.trained | weights)
         return Uses(weights, whole.trained, is_gradient=whole.is_gradient)

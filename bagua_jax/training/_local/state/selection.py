@@ -1,13 +1,17 @@
 """Find the arrays that ``params=`` selects, and explain the usual mistakes."""
 
+import itertools
+from collections.abc import Collection
 from typing import Any
 
 import jax
+import optax
 
 from bagua_jax._internal import running_statistics, selecting, warning
 from bagua_jax.training._local.analysis import calling
 from bagua_jax.training._local.analysis.tracing import Ordinary
 from bagua_jax.training._local.arrays import objects, placing, trees
+from bagua_jax.training._local.checks import outer_step, selected
 from bagua_jax.training._local.state.layout import Layout
 
 
@@ -46,10 +50,10 @@ def find(params: Any, ordinary: Ordinary, inputs: tuple) -> selecting.Selection:
         raise
 
 
-def _only_arrays(selected: Any) -> Any:
+def _only_arrays(tree: Any) -> Any:
     """Replace other leaves by ``None``, such as the functions in an Equinox module."""
-    found, form = trees.flatten(selected)
-    if not found and any(isinstance(x, jax.Ref) for x in jax.tree.leaves(selected)):
+    found, form = trees.flatten(tree)
+    if not found and any(isinstance(x, jax.Ref) for x in jax.tree.leaves(tree)):
         raise ValueError(
             "local_training: the state must hold arrays, and params= selects a "
             "jax.Ref. Pass a state of arrays, and wrap your step: call it with refs = "
@@ -85,21 +89,43 @@ def warn_of_negative_variances(layout: Layout, means: list) -> None:
             return
 
 
+def warn_of_outer_steps(
+    layout: Layout, algorithm: optax.GradientTransformation, averages: Collection[int]
+) -> None:
+    """Warn if the algorithm takes these arrays of the state for trained weights."""
+    params = layout.params.structure.unflatten(layout.pick(layout.ordinary.types))
+    # Algorithms only average typed statistics, and linen's have their own warning.
+    rows = zip(layout.params.indices, running_statistics.flags(params), strict=True)
+    untyped = {k for k, is_typed in rows if not is_typed} - {*_linen_statistics(layout)}
+    suspects = untyped & {*averages}
+    if suspects and any(map(trees.is_float, layout.types.exchange)):
+        flags = outer_step.find(algorithm, params, layout.workers)
+        found = itertools.compress(
+            layout.params.indices, flags or layout.exchange.copies
+        )
+        selected.warn_of_averages(layout.ordinary, [k for k in found if k in suspects])
+
+
 def warn_of_statistics(layout: Layout) -> None:
     """Warn if the algorithm's outer model has statistics that it takes for weights."""
-    ordinary = layout.ordinary
-    names = layout.pick(ordinary.form.names())
-    selected = layout.params.structure.unflatten(layout.pick(ordinary.types))
-    rows = zip(names, running_statistics.flags(selected), strict=True)
-    found = [
-        name
-        for k, (name, is_typed) in enumerate(rows)
-        if "batch_stats" in name and not is_typed and layout.exchange.copies[k]
-    ]
-    if found:
+    if found := _linen_statistics(layout):
         warning.warn(
-            f"local_training: params= selects running statistics, such as "
-            f"state{found[0]}. The algorithm treats them as weights, so an outer step "
-            "can make a variance negative, and predictions NaN. Leave batch_stats out "
-            "of params=; step.average still averages them."
+            "local_training: params= selects running statistics, such as "
+            f"state{layout.ordinary.form.names()[found[0]]}. The algorithm treats them "
+            "as weights, so an outer step can make a variance negative, and "
+            "predictions NaN. Leave batch_stats out of params=; step.average still "
+            "averages them."
         )
+
+
+def _linen_statistics(layout: Layout) -> list[int]:
+    """Return the arrays of linen's ``batch_stats`` that are in an outer model."""
+    ordinary = layout.ordinary
+    names = ordinary.form.names()
+    params = layout.params.structure.unflatten(layout.pick(ordinary.types))
+    rows = zip(layout.params.indices, running_statistics.flags(params), strict=True)
+    return [
+        k
+        for p, (k, is_typed) in enumerate(rows)
+        if "batch_stats" in names[k] and not is_typed and layout.exchange.copies[p]
+    ]

@@ -49,10 +49,12 @@ def local_training(
         workers: ``Workers.on(mesh, axis)`` or ``Workers.simulate(n)``. Other mesh axes
             stay inside each worker, with their shardings. In a hierarchy, a node is one
             worker.
-        params: state -> the leaves to exchange, such as ``lambda s: s.params``; or a
-            filter of NNX, such as ``nnx.Param`` or ``nnx.All(...)``. Only a Keras model
-            has a default: its trainable variables. Of a whole NNX module, the keys of
-            dropout are left out, and outer steps only average its ``nnx.BatchStat``.
+        params: state -> the trained weights, such as ``lambda s: s.params``. For
+            ``(model, optimizer, ...)`` of NNX that is ``lambda s: nnx.state(s[0],
+            s[1].wrt)``. A filter of NNX, such as ``nnx.Param``, selects in the whole
+            state, and so also in an ``nnx.EMA``. Only a Keras model has a default: its
+            trainable variables. Of a whole NNX module, the keys of dropout are left
+            out, and outer steps only average its ``nnx.BatchStat``.
         metrics: with ``"each"``, other outputs that differ between workers are [n,
             ...], and nothing is sent. ``"mean"`` averages them in every step, and
             joins those that have the rows of the batch, such as predictions.
@@ -94,8 +96,10 @@ def local_training(
             equal on all workers, if the state is sharded over the workers' axis, or if
             steps wait for the background in more than a tenth of the time. Also if
             processes pass different weights or global batches, and if an integer
-            ``batch_axes`` divides inputs of different lengths. Also if an outer model
-            would hold linen's ``batch_stats``.
+            ``batch_axes`` divides inputs of different lengths. Also if, without
+            ``batch_axes``, an input with as many rows as the batch stays whole. Also if
+            ``params`` leaves out trained weights, selects large frozen ones, or selects
+            moving averages for an algorithm that does more than average them.
         RuntimeWarning: if a worker computes parameters that are not finite.
 
     Communication:

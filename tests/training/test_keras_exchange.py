@@ -9,7 +9,6 @@ from bagua_jax.algorithms import bytegrad, ef21, gradient_allreduce
 from bagua_jax.compressors import topk
 
 pytestmark = [
-    pytest.mark.quick,
     # Keras' variables and arrays do not support this option of NumPy 2.
     pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
 ]
@@ -65,6 +64,7 @@ def sent(model):
     return wire.count(step.compile()).bytes_per_worker
 
 
+@pytest.mark.quick
 def test_the_exact_mean_trains_as_keras_does_with_loss_scaling_and_validation(keras):
     options = {"scaled": True, "dropout": 0.1, "steps_per_execution": 2}
     models = [make(keras, x, **options) for x in (None, EXACT)]
@@ -155,6 +155,7 @@ def test_a_batch_is_judged_by_the_rows_that_the_loss_gets(keras):
         fit(keras.Sequential)
 
 
+@pytest.mark.quick
 def test_mistakes_are_refused(keras):
     class OwnGradient(keras.Model):
         def train_step(self, state, data):

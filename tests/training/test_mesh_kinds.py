@@ -20,7 +20,9 @@ from bagua_jax.algorithms import bytegrad, gradients
 from bagua_jax.compressors import blockwise, cast, topk
 from bagua_jax.entries import algorithm
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*is sharded as", "ignore:.*bytes more")
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:.*(is sharded as|bytes more|saves less than it could)"
+)
 
 PARAMS = {"up": draw(0, 32, 160), "down": draw(1, 160, 32), "gain": draw(2, 32)}
 BATCHES = [8 * draw(seed, 8, 32) for seed in range(3)]
@@ -69,6 +71,8 @@ def train(layout, edit, kind):
     specs = {"up": P(fsdp, model), "down": P(model, fsdp), "gain": P()}
     params, batches = put(mesh, PARAMS, specs), put(mesh, BATCHES, P(rows))
     workers = Workers.on(mesh, rows, **naming)
+    if (layout, edit) == ("hosts", "local"):
+        workers = Workers.on(mesh, "data")
     exchange = EDITS[edit](workers.axis_name)
     shardings = shardings_of(mesh, specs, params)
 

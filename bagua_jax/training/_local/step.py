@@ -219,8 +219,8 @@ class LocalStep:
         else:
             check = None if self._undoes else self._watch.require_finite
             new = finish(runner(arrays, train, check))
-        if layout.home is not mesh:
-            others = meshes.moved(others, layout.home)
+        if layout.users is not None:
+            others = meshes.moved(others, layout.users)
         self._last_others = list(map(weakref.ref, others))
         return program.result.rebuild(new, others)
 

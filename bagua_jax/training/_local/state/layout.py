@@ -66,7 +66,9 @@ class Layout:
         devices: the workers' devices, with the axes of ``host``.
         is_apart: whether that is the host's, and not the workers' own.
         inner: the sharding of each of its arrays, without the workers' axis.
-        home: the mesh of the arrays that a step takes and returns.
+        users: the user's mesh, if arrays of the workers' mesh do not fit into it.
+        home: the mesh of the state that a step takes and returns. That is the user's,
+            unless ``nodes=`` has split an axis, so that it cannot name the nodes.
         at_home: their shardings.
         types: shapes, dtypes and shardings of the workers' state.
     """
@@ -110,7 +112,9 @@ class Layout:
             [each[k] for k in self.narrow],
         )
         self.inner = [placing.named(workers.mesh, spec) for spec in inner]
-        self.home: Any = home_mesh.of(workers) or workers.mesh
+        self.users = home_mesh.of(workers)
+        is_split = len(workers._in_users_program[1]) < len(workers.axes)
+        self.home: Any = workers.mesh if is_split else self.users or workers.mesh
         on_devices = functools.partial(placing.named, workers.mesh)
         self.shardings = self._shardings(on_devices, specs)
         self.at_home = self._shardings(self.on_home, specs)

@@ -247,3 +247,20 @@ def test_a_state_is_placed_on_entry(kind, form):
             found = found, {name: ref[...] for name, ref in given.items()}
     assert distance(found, right) == 0
     assert form != "numpy" or not said
+
+
+def test_each_worker_runs_on_explicit_axes():
+    mesh = mesh_of(AxisType.Explicit, data=4)
+    workers = Workers.on(mesh, "data")
+    tx = bagua_jax.spread(algorithms.gradient_allreduce(axis_name="data"), workers)
+    loss_fn = lambda w, x: jnp.mean(jnp.sin(x * w[None]))  # noqa: E731
+
+    @jax.jit
+    @bagua_jax.each_worker(workers)
+    def step(w, state, x):
+        return tx.update(bagua_jax.grad(loss_fn, workers)(w, x), state, w)[0]
+
+    right = jax.grad(loss_fn)(PARAMS["gain"], BATCHES[0])
+    with jax.set_mesh(mesh):
+        w, x = put(mesh, PARAMS["gain"]), put(mesh, BATCHES[0], P("data"))
+        assert distance(step(w, tx.init(w), x), right) < 1e-5

@@ -138,7 +138,8 @@ def wrap_gradients(grads: Any) -> Any:
 
 @jax.custom_batching.custom_vmap
 def _own_row(stack: jax.Array, index: jax.Array) -> jax.Array:
-    return stack[index]
+    # Only its type counts: the index differs between workers, so the rule runs.
+    return stack.sum(0)
 
 
 @_own_row.def_vmap

@@ -84,7 +84,8 @@ def value_and_grad(
             axis the gradient sums over. Sharding constraints in the loss always count.
             A wrong choice costs bytes, but never changes the exact mean.
         exchange: an algorithm that averages gradients, such as ``bytegrad``; it runs
-            once, after the backward pass. Or a stateless compressor, such as
+            once, after the backward pass; for sharded parameters, wrap it in
+            :func:`bagua_jax.sharded`. Or a stateless compressor, such as
             ``blockwise(8, 128, keep_zero=True)``; it follows the shardings of the
             parameters, and sends the layers of a ``lax.scan`` one by one.
         state: the result of :func:`bagua_jax.exchange_state`, if the algorithm keeps

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from exchanging import distance, draw, mesh_of, put, shardings_of
+from exchanging import LAYERS, deep, distance, draw, mesh_of, put, shardings_of
 from jax import lax
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
@@ -306,3 +306,26 @@ def test_loss_and_gradients_are_those_of_one_device(way, seed):
     if not error < 1e-3 and not error_of(case_of(seed, way), plain) < 1e-3:
         pytest.skip("XLA's partitioner also gets the plain step wrong.")
     assert error < 1e-3
+
+
+@pytest.mark.release_except("gradient_allreduce")
+@pytest.mark.parametrize("name", ["gradient_allreduce", "powersgd"])
+def test_scanned_gradients_keep_the_shardings_of_the_plain_step(name):
+    """They get those from the optimizer, through the barriers around the algorithm."""
+    mesh = mesh_of(data=2, fsdp=4)
+    specs = {"up": P(None, "fsdp"), "down": P(None, None, "fsdp")}
+    params, x = put(mesh, LAYERS, specs), put(mesh, draw(0, 8, 64), P(("data", "fsdp")))
+    workers = Workers.on(mesh, "data")
+    exchange = getattr(algorithms, name)(axis_name="data")
+
+    def step(params, state, x):
+        take = bagua_jax.grad(deep(), workers, exchange=exchange, state=state)
+        grads, state = take(params, x)
+        return optax.tree.sub(params, grads), state
+
+    kept = shardings_of(mesh, specs, params), None
+    with warnings.catch_warnings(action="ignore", category=UserWarning):  # of bytes
+        state = bagua_jax.exchange_state(exchange, workers, params)
+        compiled = jax.jit(step, out_shardings=kept).lower(params, state, x).compile()
+    loops = [line for line in compiled.as_text().splitlines() if " while(" in line]
+    assert loops and not any("6,64,256]" in line for line in loops)

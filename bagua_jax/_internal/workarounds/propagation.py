@@ -24,6 +24,9 @@ from jax.interpreters import ad, batching, mlir
 
 from bagua_jax._internal.jaxprs import kinds
 
+CAN_BE_WRONG = jax.__version_info__ < (0, 12, 2)
+"""Whether the partitioner has that fault."""
+
 _NEITHER, _FORWARD, _BACKWARD = range(3)  # Shardy's directions
 
 

@@ -14,6 +14,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms, kinds
+from bagua_jax._internal.workarounds import propagation
 from bagua_jax.training._checking import arrays, rewriting, steps, wording
 from bagua_jax.training._checking.arrays import Path
 from bagua_jax.training._checking.comparison import Comparison
@@ -37,7 +38,7 @@ UNCHECKED = (
 
 def is_at_risk(step: steps.Step, lowered: Sequence[Any]) -> bool:
     """Return whether XLA's fault can occur with these arguments or lowered steps."""
-    if jax.__version_info__ >= (0, 12, 2):
+    if not propagation.CAN_BE_WRONG:
         return False
     given = arrays.leaves((step.state, step.inputs)).values()
     shardings = (getattr(x, "sharding", None) for x in given)

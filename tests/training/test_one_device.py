@@ -298,7 +298,7 @@ def test_a_model_that_the_partitioner_got_wrong_or_aborted_on(way):
     assert error_of(case, way) < 1e-3
 
 
-@pytest.mark.release_except("chain-0", "local_training-0", "sharded-0")
+@pytest.mark.release_except("spread-19", "local_training-0", "sharded-0")
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
 def test_loss_and_gradients_are_those_of_one_device(way, seed):

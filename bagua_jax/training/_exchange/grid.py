@@ -14,6 +14,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import mesh_axes
 from bagua_jax._internal.mesh_axes import Layout, to_layout, to_spec
+from bagua_jax._internal.workarounds import propagation
 from bagua_jax.training._per_worker import meshes
 from bagua_jax.training.workers import Workers
 
@@ -179,6 +180,20 @@ class Grid:
             return x
         dropped = *self.axes, *mesh_axes.unit_axes(self.mesh)
         return mesh_axes.retyped(x, self.mesh, (), dropped)
+
+    def for_product(self, weight: Any) -> Any:
+        """Gather a weight over the workers, where XLA could multiply it wrongly.
+
+        We keep the rows on the workers. If these have two axes, one of which shards the
+        weight next to a third one, XLA's partitioner can permute the product's rows;
+        see :mod:`.workarounds.propagation`. FSDP gathers the weight anyway.
+        """
+        (own,) = self.layout(P(self.axes))
+        is_at_risk = len(own) > 1 and self.size(own) < math.prod(self.sizes.values())
+        if not (propagation.CAN_BE_WRONG and is_at_risk) or self.is_explicit:
+            return weight
+        options = {"in_specs": P(), "out_specs": P(), "axis_names": set(own)}
+        return jax.shard_map(lambda x: x, mesh=self.mesh, **options)(weight)
 
     def stack(self, x: Any) -> jax.Array:
         """Give each worker a copy: [...] -> [n, ...]."""

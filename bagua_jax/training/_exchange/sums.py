@@ -83,6 +83,8 @@ class Sums:
     def apply(self, eqn: Any, ins: list[Value]) -> list[Any]:
         """Run an equation unchanged."""
         xs, grid = [v.x for v in ins], self.grid
+        if eqn.primitive.name == "dot_general" and any(v.rows for v in ins):
+            xs = [v.x if v.rows else grid.for_product(v.x) for v in ins]
         groups = eqn.params.get("feature_group_count", 1)
         if groups == 1 or grid.mesh is None or grid.explicit() or ins[1].rows:
             return jaxprs.apply(eqn, *xs)

@@ -1,5 +1,6 @@
 """Models whose layers are stacked on a leading axis, for ``lax.scan``."""
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -103,7 +104,10 @@ def stacked(
         Each tree has the full structure, with ``None`` for leaves of the other trees.
         """
         leaves, structure = jax.tree.flatten(tree)
-        found = layers_of(tree, names, "stacked")
+        # `sharded` passes some leaves at a time, and None for the others.
+        elsewhere = _keys(tree, is_leaf=lambda x: x is None) - _keys(tree)
+        here = tuple(name for name in names if name not in elsewhere)
+        found = layers_of(tree, here, "stacked")
         return [
             structure.unflatten(
                 [
@@ -144,6 +148,8 @@ def stacked(
         return merged, StackedState(tuple(s for _, s in done), rest_state)
 
     def update_layers(inner, updates, state, params):
+        if not jax.tree.leaves(updates):
+            return updates, state
         leaves, structure = jax.tree.flatten(state)
         axes = [0 if jnp.ndim(x) else None for x in leaves]
 
@@ -166,6 +172,12 @@ def stacked(
 
     new = optax.GradientTransformationExtraArgs(init_fn, update_fn)
     return traits.declare(new, own_traits)
+
+
+def _keys(tree: Any, is_leaf: Callable[[Any], bool] | None = None) -> set[str]:
+    """Return all keys and attributes on the paths to the leaves."""
+    leaves = jax.tree.leaves_with_path(tree, is_leaf=is_leaf)
+    return {keystr((key,), simple=True) for path, _ in leaves for key in path}
 
 
 def layers_of(tree: Any, names: Names, caller: str) -> list[str | None]:

@@ -280,6 +280,24 @@ def test_wrong_shardings_are_named():
         trainer.algorithm.init(PARAMS | {"more": PARAMS["gain"]})
 
 
+def test_stacked_layers_need_no_leaf_in_each_group_of_shards():
+    mesh = mesh_of(AUTO, hosts=2, fsdp=2)
+    grads = {"layers": draw(0, 2, 3, 8, 4), "norm": draw(1, 2, 4)}  # of two hosts
+    specs = {"layers": P(None, "fsdp"), "norm": P()}
+    shardings = {k: NamedSharding(mesh.abstract_mesh, x) for k, x in specs.items()}
+
+    def mean(key):
+        tx = bagua_jax.stacked(algorithms.ef_sgd(topk(1.0), axis_name="hosts"), key)
+        tx = sharded(tx, shardings)
+        step = jax.vmap(lambda g: tx.update(g, tx.init(g))[0], axis_name="hosts")
+        return jax.jit(step)(grads)
+
+    for name, found in mean("layers").items():
+        np.testing.assert_allclose(found[1], grads[name].mean(0), atol=1e-6)
+    with pytest.raises(ValueError, match="the leaves below 'blocks'"):
+        mean("blocks")
+
+
 CURES = {
     "unwrapped": r"algorithm = bagua_jax\.sharded\(algorithm, param_shardings\)\. ",
     "other shardings": "sharded was given another sharding",

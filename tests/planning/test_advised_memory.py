@@ -15,6 +15,7 @@ from bagua_jax.experiments._estimates import advice, advice_lines, gpu_memory
 from bagua_jax.planning import compiling
 
 OPTIONS = {option.label: option for option in advice.OPTIONS}
+OPTIONS["topk"] = advice.Option("topk", "ef_sgd", {"compressor": "topk(0.01)"})
 STREAMING = "streaming_diloco, 4 bits"
 State = collections.namedtuple("State", "params moments")
 ADAMW = optax.adamw(3e-4)
@@ -73,9 +74,12 @@ def traced_lines(option, question, params):
     text = advice_lines.lines(option, question)
     text = text.replace("Workers.devices", "Workers.abstract")
     text = text.replace("jax.device_put", "placed")
+    text = text.replace(
+        "sharded(algorithm", 'sharded(bagua_jax.stacked(algorithm, "h")'
+    )
     scope = {"loss_fn": loss_fn, "train_step": train_step, "placed": placed}
     scope["params"] = params
-    exec(text.split("state, metrics =")[0].split("loss, grads =")[0], scope)
+    exec(text.split("state, metrics =")[0].split("loss, grads")[0], scope)
     mesh = scope["workers"].mesh
     state = State(params, jax.eval_shape(ADAMW.init, params))
     sharding_of = scope.get("sharding_of", lambda _: jax.NamedSharding(mesh, jax.P()))
@@ -87,6 +91,16 @@ def traced_lines(option, question, params):
     )
     if option.is_local:
         return scope["step"].trace(*args)
+
+    def step_with_state(state, batch, kept):
+        own = scope | {"params": state.params, "batch": batch, "kept": kept}
+        exec(text[text.index("# In the step") :], own)
+        return updated(state, own["grads"]), own["kept"]
+
+    if option.is_by_shard:
+        kept = shardings, jax.tree.map(lambda x: x.sharding, scope["kept"])
+        jitted = jax.jit(step_with_state, donate_argnums=(0, 2), out_shardings=kept)
+        return jitted.trace(*args, scope["kept"])
 
     def step(state, batch):
         return updated(state, scope["grad_fn"](state.params, batch)[1])
@@ -102,6 +116,9 @@ def traced_lines(option, question, params):
         ("llama8b", "stacked", "8-bit gradients"),
         ("llama8b", "stacked", "FSDP, 8 bits"),
         ("llama8b", "stacked", "diloco"),
+        ("llama8b", "stacked", "powersgd, rank 4"),
+        ("llama8b", "stacked", "topk"),
+        ("llama8b", "stacked", "bytegrad, block 128"),
         ("gpt2", "stacked", "8-bit gradients"),
         ("gpt2", "separate", STREAMING),
         ("llama8b", "stacked", STREAMING),

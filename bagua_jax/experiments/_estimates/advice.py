@@ -19,7 +19,7 @@ import numpy as np
 from bagua_jax import Workers, compressors, network, wire
 from bagua_jax._storage import accepting_zeros
 from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments._estimates import baseline, gpu_memory, losses
+from bagua_jax.experiments._estimates import baseline, by_shard, gpu_memory, losses
 from bagua_jax.experiments._estimates.gpu_memory import Budget, Footprint
 from bagua_jax.experiments._reports.time_and_bytes import hosts
 from bagua_jax.experiments._reports.time_and_bytes.clock import delay, overlapped
@@ -68,6 +68,11 @@ class Option(NamedTuple):
     def is_local(self) -> bool:
         """Whether workers take steps of their own, and exchange their models."""
         return not self.bits and catalog.entry(self.algorithm).placement == "weight"
+
+    @property
+    def is_by_shard(self) -> bool:
+        """Whether it is an algorithm in :func:`bagua_jax.sharded`."""
+        return self.in_nodes and not (self.bits or self.is_local)
 
     @property
     def can_be_advised(self) -> bool:
@@ -221,6 +226,15 @@ class Question(NamedTuple):
         """Return the shape of the workers that an algorithm sees."""
         return self.peers if option.in_nodes else self.shape
 
+    def layout(self, option: Option) -> by_shard.Layout:
+        """Return the shards of an algorithm in :func:`bagua_jax.sharded`."""
+        if self.model.copies == 1:
+            return by_shard.Layout(self.model.shapes, self.peers, self.per_node)
+        size = self.parameters // self.model.copies
+        by_leaf = catalog.entry(option.algorithm).by_leaf
+        shapes = by_shard.as_layers(size, self.parameters, self.per_node, by_leaf)
+        return by_shard.Layout(shapes, self.peers, self.per_node, is_stacked=by_leaf)
+
     def first_share(self, option: Option) -> float:
         """Return the share of a run before an option's local steps begin."""
         if not option.is_local:
@@ -327,34 +341,55 @@ def footprint(option: Option, question: Question) -> Footprint:
         copies = 5 if option.sharded else 2.5 if option.in_nodes else 1.5
         return dataclasses.replace(used, temporary=copies * 4 * model.largest)
     entry = catalog.entry(option.algorithm)
-    run = survey.run_of(option.algorithm, option.arguments, question.peers)
-    make = functools.partial(catalog.relaxation, run)
-    state = gpu_memory.state_bytes(make, model.shapes, question.shape_for(option))
     # After a whole local step, an exchange reuses the memory of the gradients.
     copies = 1 if option.is_local else gpu_memory.temporary_copies(entry)
     temporary = copies * 4 * model.largest / shards
     return dataclasses.replace(
         used,
         optimizer=0 if entry.is_optimizer else used.optimizer,
-        algorithm=0 if option.background else model.copies * state / shards,
+        algorithm=0 if option.background else model.copies * _state(option, question),
         temporary=used.temporary + temporary,
     )
+
+
+def _state(option: Option, question: Question) -> float:
+    """Count the bytes of an algorithm's state on a GPU, for one copy of the shapes."""
+    run = survey.run_of(option.algorithm, option.arguments, question.peers)
+    make = functools.partial(catalog.relaxation, run)
+    shape = question.shape_for(option)
+    if option.is_by_shard:
+        layout = question.layout(option)
+        return gpu_memory.state_bytes(
+            lambda axis_name: layout.inner(make(axis_name)), layout.on_a_gpu, shape
+        )
+    whole = gpu_memory.state_bytes(make, question.model.shapes, shape)
+    return whole / question.shards(option)
 
 
 def _least_sharded(option: Option, question: Question) -> Row:
     """Predict an option; shard it inside the nodes if it needs that, and allows it."""
     row = _row(option, question)
-    # An algorithm in `exchange=` needs whole gradients.
-    can_shard = (option.bits or option.is_local) and not option.sharded
-    if not (can_shard and question.has_levels):
+    can_shard = option.bits or option.is_local or by_shard.allows(option.algorithm)
+    if option.sharded or not (can_shard and question.has_levels):
         return row
     if row.fits and not row.option.background:
         return row
-    sharded = _row(option._replace(in_nodes=True), question)
+    try:
+        sharded = _row(_in_nodes(option, question), question)
+    except by_shard.SecondGradientError:
+        return row
     # A background that only makes room is worse than shards.
     needs_no_host = sharded.fits and not sharded.option.background
     is_as_fast = sharded.step < baseline.MIN_GAIN * row.step
     return sharded if not row.fits or (needs_no_host and is_as_fast) else row
+
+
+def _in_nodes(option: Option, question: Question) -> Option:
+    """Shard an option inside the nodes, which then are the only owners of its state."""
+    memory = option.arguments.get("memory") or {}
+    if memory.get("owners"):
+        option = _with(option, memory={**memory, "owners": [question.peers]})
+    return option._replace(in_nodes=True)
 
 
 def _row(option: Option, question: Question) -> Row:
@@ -502,12 +537,17 @@ _counted: dict[str, wire.WireCount] = {}  # the same on every network
 def _count(option: Option, question: Question) -> wire.WireCount:
     """Count the messages of an option's update, lowered for an abstract mesh."""
     place, model = Workers.abstract(question.shape), question.model
+    wrap = None
+    if option.is_by_shard:
+        layout = question.layout(option)
+        place, wrap = layout.workers, layout.wrap
+        model = model._replace(shapes=layout.shapes)
     given = option.algorithm, option.arguments, model.shapes
-    if (key := repr((*given, question.shape))) not in _counted:
+    if (key := repr((*given, question.shape, option.is_by_shard))) not in _counted:
         with warnings.catch_warnings(), accepting_zeros():  # the tables show both
             warnings.filterwarnings("ignore", ".* sends more than the exact mean")
             try:
-                step, args, specs = survey.program(*given, place)
+                step, args, specs = survey.program(*given, place, wrap)
                 traced = place.spmd(step, in_specs=specs).trace(*args)
             except Exception:  # the runner's check says what is wrong with a config
                 run = survey.run_of(option.algorithm, option.arguments, question.peers)

@@ -1,5 +1,6 @@
 """Write the lines that put an advised option into a training program."""
 
+from collections.abc import Sequence
 from typing import Any
 
 from bagua_jax import compressors
@@ -21,30 +22,28 @@ def shard(tree):
 
 # If no GPU holds the first state, make it under jax.jit with these out_shardings.
 """
+_SHARD_PARAMS = """\
+params = shard(params)  # and so the optimizer's state
+shardings = jax.tree.map(sharding_of, params)
+"""
+_STACKED = """\
+# If layers are stacked under a key, wrap algorithm in bagua_jax.stacked(..., "KEY").
+"""
+_BY_SHARD_STEP = """\
+# In the step, which must keep the shardings of params and kept, and with the batch
+# sharded by jax.P(("node", "local")):
+grad_fn = bagua_jax.value_and_grad(loss_fn, workers, exchange=exchange, state=kept)
+loss, grads, kept = grad_fn(params, batch)"""
 
 
 def lines(option: Option, question: Question) -> str:
     """Return Python code; its last line goes into the loop, or into the step."""
     axes = '("node", "local")' if question.has_levels else '"data"'
-    module, _, name = option.algorithm.rpartition(":")
-    if option.bits:
-        module, name = "bagua_jax.compressors", "blockwise"
-        arguments = [f"{option.bits}, 128, keep_zero=True"]
-    else:
-        known = catalog.parameters(option.algorithm)
-        axis = '"node"' if option.in_nodes else axes
-        arguments = [f"axis_name={axis}"] + [
-            f"{key}={_source(key, value)}"
-            for key, value in option.arguments.items()
-            if key not in known or value != known[key].default
-        ]
     shards = question.shards(option)
     text = "import jax\n" * (shards > 1) + "import bagua_jax\n"
-    text += f"from {module or 'bagua_jax.algorithms'} import {name}\n"
-    if option.arguments.get("memory"):
-        text += "from bagua_jax.error_feedback import Memory\n"
+    text += _imports([option])
     devices = f"bagua_jax.Workers.devices({question.shape}, {axes})"
-    if option.in_nodes and option.is_local:
+    if option.in_nodes and not option.bits:
         text += f"\nmesh = {devices}.mesh  # or your own\n"
         text += 'workers = bagua_jax.Workers.on(mesh, "node")\n'
     else:
@@ -57,10 +56,72 @@ def lines(option: Option, question: Question) -> str:
         text += (
             '# If layers are stacked under a key, as for a scan, add layers="KEY".\n'
         )
-    text += f"exchange = {_call(name, arguments)}\n"
+    if option.is_by_shard:
+        return text + _SHARD_PARAMS + _STACKED + _by_shard(option) + _BY_SHARD_STEP
+    axis = '"node"' if option.in_nodes else axes
+    text += f"exchange = {_construction(option, axis)}\n"
     if option.is_local:
         return text + _around_the_step(option, question.first_share(option))
     return text + _in_the_step(option)
+
+
+def wrappers(options: Sequence[Option]) -> str:
+    """Return the Python code that differs between algorithms that run on shards."""
+    text = _imports(options)
+    text += 'workers = bagua_jax.Workers.on(mesh, "node")  # the axis between nodes\n'
+    text += "shardings = jax.tree.map(lambda x: x.sharding, params)\n"
+    text += _STACKED
+    return text + "".join(f"\n# {x.label}\n{_by_shard(x)}" for x in options)
+
+
+def _imports(options: Sequence[Option]) -> str:
+    names: dict[str, set[str]] = {}
+    for option in options:
+        module, name = _function(option)
+        names.setdefault(module, set()).add(name)
+    if any(option.arguments.get("memory") for option in options):
+        names["bagua_jax.error_feedback"] = {"Memory"}
+    return "".join(
+        f"from {k} import {', '.join(sorted(x))}\n" for k, x in names.items()
+    )
+
+
+def _function(option: Option) -> tuple[str, str]:
+    """Return the module and the name of an option's algorithm or compressor."""
+    if option.bits:
+        return "bagua_jax.compressors", "blockwise"
+    module, _, name = option.algorithm.rpartition(":")
+    return module or "bagua_jax.algorithms", name
+
+
+def _construction(option: Option, axis: str) -> str:
+    """Return the call that makes an option's algorithm or compressor."""
+    _, name = _function(option)
+    if option.bits:
+        return f"{name}({option.bits}, 128, keep_zero=True)"
+    known = catalog.parameters(option.algorithm)
+    arguments = [
+        f"{key}={_source(key, value)}"
+        for key, value in option.arguments.items()
+        if key not in known or value != known[key].default
+    ]
+    return _call(name, [f"axis_name={axis}", *arguments])
+
+
+def _by_shard(option: Option) -> str:
+    """Wrap an algorithm in ``sharded``, and make its state."""
+    algorithm = _construction(option, '"node"')
+    text = f"algorithm = {algorithm}\n"
+    if catalog.entry(option.algorithm).is_optimizer:
+        return text + (
+            "tx = bagua_jax.spread(bagua_jax.sharded(algorithm, shardings), workers)\n"
+            "opt_state = tx.init(params)\n"
+            "grad_fn = bagua_jax.value_and_grad(loss_fn, workers)\n"
+        )
+    return text + (
+        "exchange = bagua_jax.sharded(algorithm, shardings)\n"
+        "kept = bagua_jax.exchange_state(exchange, workers, params)\n"
+    )
 
 
 def _around_the_step(option: Option, first_share: float) -> str:
@@ -90,8 +151,7 @@ def _in_the_step(option: Option) -> str:
     arguments = ["loss_fn, workers, exchange=exchange"]
     results = "loss, grads"
     if option.sharded or option.in_nodes:
-        text += "params = shard(params)  # and so the optimizer's state\n"
-        text += "shardings = jax.tree.map(sharding_of, params)\n"
+        text += _SHARD_PARAMS
         arguments.append("shardings=shardings")
     if option.sharded:
         codec = "exchange" if option.bits == 8 else "blockwise(8, 128, keep_zero=True)"
@@ -108,7 +168,8 @@ def _in_the_step(option: Option) -> str:
 
 
 def _call(function: str, arguments: list[str]) -> str:
-    if len(function) + len(line := ", ".join(arguments)) < 72:
+    line = ", ".join(arguments)
+    if len(function) + len(line) < 72 and "#" not in line:
         return f"{function}({line})"
     return f"{function}(\n" + "".join(f"    {x},\n" for x in arguments) + ")"
 
@@ -118,6 +179,8 @@ def _source(key: str, value: Any) -> str:
     if key == "memory" and isinstance(value, dict):
         fields = {k: tuple(x) if isinstance(x, list) else x for k, x in value.items()}
         return _call("Memory", [f"{k}={_source(k, x)}" for k, x in fields.items()])
+    if key == "learning_rate" and isinstance(value, str | dict):
+        return f"...,  # {value}"
     if value is None or not (key in _OBJECTS or key.endswith("optimizer")):
         return repr(value).replace("'", '"')
     call = strict_yaml.read_call_text(value) if isinstance(value, str) else value

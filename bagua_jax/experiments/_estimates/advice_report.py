@@ -62,6 +62,16 @@ def memory_caption(question: Question) -> str:
     )
 
 
+def shards_caption(rows: Sequence[Row]) -> str:
+    """Name the rows that fit with :func:`bagua_jax.sharded`; empty if none does."""
+    labels = [row.option.label for row in rows if row.fits and row.option.is_by_shard]
+    return bool(labels) * (
+        f"These rows use bagua_jax.sharded(algorithm, shardings): {'; '.join(labels)}. "
+        "A node is then one worker, and a GPU exchanges only its shards, and keeps "
+        "only their state."
+    )
+
+
 def evidence(rows: Sequence[Row]) -> str:
     """Name the runs behind each cost in loss."""
     labels: dict[str, list[str]] = {}

@@ -17,6 +17,7 @@ FORMATS = {
     "a28c45ab": 6,
     "74a76dbe": 6,
     "ee00cc2b": 6,
+    "9e203c84": 6,
 }
 """The file format of each release, the oldest first."""
 

@@ -1,0 +1,178 @@
+"""Low-precision decentralized training: compressed differences between neighbours."""
+
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from bagua_jax import branches, buckets, primitives, resizing, topologies
+from bagua_jax._internal import checks
+from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax._internal.state_fields import SharedCopy
+from bagua_jax._storage import Storage, warn_of_zeros
+from bagua_jax.algorithms import weights
+from bagua_jax.compressors import Compressor, compatibility, minmax_uint8
+from bagua_jax.entries import algorithm
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, _owned
+from bagua_jax.topologies import Topology
+
+__all__ = ["LowPrecisionDecentralizedState", "low_precision_decentralized"]
+
+
+class LowPrecisionDecentralizedState(NamedTuple):
+    """State of :func:`low_precision_decentralized`."""
+
+    count: jax.Array  # [] int32, steps taken; equal on all workers
+    key: jax.Array  # [] typed PRNG key; equal on all workers
+    # This worker's model as its neighbours know it, followed by a copy of one
+    # neighbour's model for each entry of the topology's `sends`. Each is like params in
+    # float32, and worker-local.
+    replicas: tuple[optax.Params, ...]
+
+    def resized(self, like, params, workers):
+        """Make every replica the mean of the public models."""
+        public = _owned.mean(self.replicas[0], like.replicas[0], workers)
+        count, key = resizing.mean((self.count, self.key), workers)
+        replicas = (public,) * len(like.replicas)
+        return LowPrecisionDecentralizedState(count, key, replicas)
+
+
+@algorithm("weight", "gossip", _needs_every_state=True)
+@takes_old_names
+def low_precision_decentralized(
+    compressor: Compressor = minmax_uint8(),  # noqa: B008  (immutable)
+    *,
+    axis_name: AxisName,
+    topology: str | Topology = "ring",
+    local_steps: int = 1,
+    bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
+    seed: int = 0,
+    memory: Memory | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    r"""Mix with neighbours by compressed differences to replicas (DCD-PSGD).
+
+    Every worker holds its public model :math:`\hat x_i` and a replica of each
+    neighbour's, all starting at the common x_0. On steps 0, H, 2H, ...:
+
+    .. math::
+        z_i &= (x_i + u_i) + \sum_j W_{ij} \hat x_j - 2 \hat x_i,\quad q_i = C(z_i)
+
+        \hat x_j &\leftarrow \hat x_j + q_j \ \text{ for } j = i \text{ and its
+        neighbours},\qquad x_i' = \hat x_i
+
+    x_i is the model of worker i, and u_i is the update from its optimizer. On the ring
+    with weights 1/3, z_i is the original's
+    :math:`z = x + \tfrac13 L + \tfrac13 R - \tfrac53 w`, where L and R are the replicas
+    of the two neighbours and w is the public model. Replicas are updated with the
+    compressed difference that was sent, so that a worker's copy of a neighbour equals
+    the neighbour's own.
+
+    Args:
+        compressor: C, stateless; one range or norm for each bucket.
+        topology: W, symmetric and the same on all steps; a name or a ``Topology``.
+
+    Returns:
+        All workers must start from equal params.
+
+    Raises:
+        ValueError: if ``init`` runs where the axis is not mapped, and the topology is a
+            name whose number of neighbours depends on n.
+
+    Communication:
+        Every H steps, for each bucket one collective-permute of the payload to each
+        neighbour: with 8 bits per element, a quarter of the bytes of ``decentralized``.
+
+    State:
+        1 + (number of neighbours) trees like params, worker-local. Checkpoint them for
+        every worker: replicas that differ from their originals do not recover.
+        ``bagua_jax.resize`` keeps the mean of the public models.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
+
+    Theory:
+        The mean of the workers' models changes by the mean update plus the mean
+        compression error. It is stable if compression errors are small compared to the
+        topology's spectral gap. With large errors it diverges for any step size.
+
+    Differences from the original:
+        It accepts any symmetric topology and any compressor. Replicas are part of the
+        state and survive a restart. A hierarchy is opt-in.
+
+    References:
+        Tang et al., `Communication Compression for Decentralized Training`, 2018. Gan
+        et al., BAGUA, 2021 (arXiv 2107.01499), ``low_precision_decentralized``.
+
+    Example:
+        >>> tx = low_precision_decentralized(axis_name="workers")
+        >>> params, updates = jnp.zeros((3, 1)), jnp.array([[3.0], [0.0], [0.0]])
+        >>> step = lambda u, x: x + tx.update(u, tx.init(x), x)[0]
+        >>> jax.vmap(step, axis_name="workers")(updates, params).ravel().tolist()
+        [3.0, 0.0, 0.0]
+    """
+    caller = "low_precision_decentralized"
+    graph = weights.graph_of(topology, axis_name, caller)
+    checks.require_options(caller, local_steps=local_steps)
+    check_length = compatibility.require_compressor(
+        caller, compressor, warns_by_length=True
+    )
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
+
+    def init(params):
+        copies = 1 + _num_neighbours(topology, axis_name, caller)
+        return LowPrecisionDecentralizedState(
+            count=jnp.zeros([], jnp.int32),
+            key=jax.random.key(seed),
+            replicas=tuple(storage.copy(params) for _ in range(copies)),
+        )
+
+    def step(x, state, plan):
+        warn_of_zeros(caller, axis_name, *state.replicas)
+        mixing, peers = graph().steps[0], primitives.peer_axis(axis_name)
+
+        def gossip(x, own, *theirs, key):
+            check_length(x.size)
+            z = x + primitives.mix(own, theirs, mixing, axis_name=peers) - 2 * own
+            own, *theirs = primitives.exchange_compressed(
+                z, compressor, mixing, axis_name=peers, key=key, onto=(own, *theirs)
+            )
+            return own, own, *theirs
+
+        def exchange(trees):
+            return weights.exchange(
+                gossip,
+                *trees,
+                plan=plan,
+                batched=True,
+                axis_name=axis_name,
+                caller=caller,
+                padding=compressor.facts.padding,
+                keys=jax.random.fold_in(state.key, state.count),
+            )
+
+        due = state.count % local_steps == 0
+        trees = x, *state.replicas
+        x, *replicas = branches.update_every(due, local_steps, exchange, trees)
+        count = branches.increment(state.count)
+        return x, LowPrecisionDecentralizedState(count, state.key, tuple(replicas))
+
+    return weights.transform(
+        caller, init, step, axis_name, bucket_bytes, model_copy=SharedCopy("replicas")
+    )
+
+
+def _num_neighbours(topology: str | Topology, axis_name: AxisName, caller: str) -> int:
+    if isinstance(topology, Topology):
+        return len(topology.steps[0].sends)
+    try:
+        n = primitives.num_peers(axis_name, caller)
+    except NameError:
+        if topology == "ring":
+            return 2  # a ring has two sends for every n
+        raise ValueError(
+            f"{caller}: outside the axis {axis_name!r} `init` cannot know how many "
+            f"neighbours {topology!r} has. Pass the topology itself, such as "
+            f"topologies.{topology}(8), or call `init` where the axis is mapped."
+        ) from None
+    return len(topologies.resolve(topology, n, caller).steps[0].sends)

@@ -202,7 +202,7 @@ def assert_ends_well(program, symptom, flags="", prelude=FOUR_DEVICES):
         pytest.fail(ran.stderr)
 
 
-@fault("training._local.lookups")
+@fault("_internal.workarounds.lookups")
 def test_xla_partitions_a_lookup_over_two_axes_inside_a_shard_map():
     program = """
 mesh = Mesh(np.reshape(jax.devices(), (2, 2, 2)), ("data", "fsdp", "model"))

@@ -15,7 +15,17 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from exchanging import LAYERS, deep, distance, draw, mesh_of, put, shardings_of
+from exchanging import (
+    DENSE,
+    LAYERS,
+    deep,
+    distance,
+    draw,
+    mesh_of,
+    mse,
+    put,
+    shardings_of,
+)
 from jax import lax
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
@@ -329,3 +339,20 @@ def test_scanned_gradients_keep_the_shardings_of_the_plain_step(name):
         compiled = jax.jit(step, out_shardings=kept).lower(params, state, x).compile()
     loops = [line for line in compiled.as_text().splitlines() if " while(" in line]
     assert loops and not any("6,64,256]" in line for line in loops)
+
+
+def test_an_algorithm_may_scatter_in_a_worker_with_two_axes():
+    """XLA aborted on the top-k of DeMo's sharded chunks."""
+    mesh = mesh_of(data=2, fsdp=2, model=2)
+    specs = {"up": P("fsdp", "model"), "down": P("model", "fsdp")}
+    x = draw(0, 8, 64)
+
+    def update(workers, params, x):
+        tx = bagua_jax.spread(algorithms.demo(0.1, axis_name="data", topk=2), workers)
+        grads = lambda params, x: bagua_jax.grad(mse, workers)(params, x)  # noqa: E731
+        step = jax.jit(lambda p, state, x: tx.update(grads(p, x), state, p)[0])
+        return step(params, tx.init(params), x)
+
+    right = update(Workers.simulate(2, "data"), DENSE, x)
+    args = put(mesh, DENSE, specs), put(mesh, x, P(("data", "fsdp")))
+    assert distance(update(Workers.on(mesh, "data"), *args), right) < 0.02

@@ -13,7 +13,7 @@ from jax.sharding import AbstractMesh
 
 from bagua_jax._internal import extra_args
 from bagua_jax._internal.mesh_axes import layouts, placing
-from bagua_jax._internal.workarounds import propagation
+from bagua_jax._internal.workarounds import lookups, propagation
 
 # JAX's errors if code on automatic axes reads an array from outside of it, or names an
 # axis that was explicit.
@@ -25,7 +25,7 @@ def on_any_mesh(update: Callable[..., Any]) -> Callable[..., Any]:
 
     Its results have the types of its arguments, and its shardings stay inside of it.
     """
-    contained = propagation.contained(update)
+    contained = propagation.contained(lookups.in_function(update))
 
     @functools.wraps(update)
     def call(*args, **kwargs):

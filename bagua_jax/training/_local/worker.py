@@ -2,7 +2,7 @@
 
 Four things change, and every other equation runs as it was traced: shardings lose the
 workers' axis, a ``shard_map`` runs all its shards inside the worker, random draws fold
-in the worker's index, and :mod:`.lookups` divides some gathers itself. The step is
+in the worker's index, and :mod:`.workarounds.lookups` divides some gathers. The step is
 differentiated already, so nothing here needs a rule for derivatives.
 """
 
@@ -18,7 +18,8 @@ from jax.sharding import NamedSharding
 
 from bagua_jax._internal import jaxprs, mesh_axes
 from bagua_jax._internal.jaxprs import forms, kinds
-from bagua_jax.training._local import inner_maps, lookups
+from bagua_jax._internal.workarounds import lookups
+from bagua_jax.training._local import inner_maps
 from bagua_jax.training._local.analysis.marks import Flow
 from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.checks import forks

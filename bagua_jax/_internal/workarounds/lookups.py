@@ -6,8 +6,9 @@ them on a part that needs no other device: some columns of an embedding, or the 
 of some tokens. XLA only has to move the arrays there and back, inside the worker.
 """
 
+import functools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -15,6 +16,8 @@ import jax.numpy as jnp
 from jax import lax
 from jax.sharding import PartitionSpec as P
 
+from bagua_jax._internal import jaxprs, replication
+from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.workarounds import propagation
 
 
@@ -32,7 +35,39 @@ class _Parallel(NamedTuple):
 def may_abort(eqn: Any) -> bool:
     """Return whether XLA must not partition an equation here."""
     is_lookup = eqn.primitive.name.partition("-")[0] in ("gather", "scatter")
-    return is_lookup and len(propagation.open_axes()) > 1
+    return is_lookup and _is_at_risk()
+
+
+def in_function(fn: Callable[..., Any]) -> Callable[..., Any]:
+    """Let a function, whose results are arrays, use :func:`run` where XLA may abort."""
+
+    def evaluate(body, args):
+        return jaxprs.evaluate(body.jaxpr, body.consts, args, equation)
+
+    def equation(eqn, xs):
+        form = forms.nested(eqn)
+        if not any(map(may_abort, (eqn, *forms.equations_in(eqn)))):
+            return jaxprs.apply(eqn, *xs)
+        with jax.named_scope(str(eqn.source_info.name_stack)), eqn.ctx.manager:
+            if may_abort(eqn):
+                return [run(eqn, xs, eqn.primitive.get_bind_params(eqn.params))]
+            if isinstance(form, forms.Known) and not isinstance(form, forms.ShardMap):
+                return jaxprs.rebuild(form, evaluate, xs)
+        return jaxprs.apply(eqn, *xs)
+
+    @functools.wraps(fn)
+    def call(*args, **kwargs):
+        if not _is_at_risk():
+            return fn(*args, **kwargs)
+        bound = lambda: fn(*args, **kwargs)  # noqa: E731
+        closed, shapes = jax.make_jaxpr(bound, return_shape=True)()
+        return jax.tree.structure(shapes).unflatten(evaluate(forms.Body.of(closed), []))
+
+    return call
+
+
+def _is_at_risk() -> bool:
+    return bool(replication.manual_axes()) and len(propagation.open_axes()) > 1
 
 
 def run(eqn: Any, xs: Sequence[Any], params: Mapping[str, Any]) -> jax.Array:
@@ -52,7 +87,10 @@ def run(eqn: Any, xs: Sequence[Any], params: Mapping[str, Any]) -> jax.Array:
         if not updates:
             sizes = zip(params["slice_sizes"], part.shape, strict=True)
             own["slice_sizes"] = tuple(map(min, sizes))
-        return eqn.primitive.bind(part, *others, **own)
+        arrays = part, *others
+        differing = frozenset().union(*map(replication.varying_axes, arrays))
+        arrays = replication.worker_local(arrays, tuple(sorted(differing)))
+        return eqn.primitive.bind(*arrays, **own)
 
     of_table = spec("table", table.ndim)
     of_values = spec("values", len(shape))
@@ -61,7 +99,7 @@ def run(eqn: Any, xs: Sequence[Any], params: Mapping[str, Any]) -> jax.Array:
         in_specs=(of_table, spec("indices", indices.ndim), *[of_values] * len(updates)),
         out_specs=of_table if updates else of_values,
         axis_names=set(jax.sharding.get_abstract_mesh().auto_axes),
-        check_vma=False,
+        check_vma=replication.is_typed(replication.manual_axes()),
     )(*map(propagation.entering, (table, indices, *updates)))
     if updates:
         return propagation.leaving(result, table)

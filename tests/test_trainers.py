@@ -77,6 +77,15 @@ def test_a_row_that_misses_a_limit_is_a_fault(load, table, key, value):
     assert faults(row) == [] and len(faults(row | {key: value})) == 1
 
 
+@pytest.mark.parametrize(
+    "change", [{"state_share": 1.0}, {"lost_feedback": True}, {"losses": [5.0, 4.9]}]
+)
+def test_powersgd_must_keep_sharded_feedback_and_learn(load, change):
+    [row] = [x for x in RESULTS["exchange"]["maxtext"] if "shards" in x]
+    faults = load("tables").faults
+    assert faults(row) == [] and len(faults(row | change)) == 1
+
+
 @pytest.mark.parametrize("table", ["exchange", "local"])
 def test_the_page_shows_the_results_of_all_trainers(load, table):
     assert RESULTS[table].keys() == load("__main__").ENVIRONMENTS.keys()

@@ -25,6 +25,7 @@ class Run(NamedTuple):
 
     losses: list[float]
     compiled: Any  # the training step
+    kept: Any = None  # the last state of an exchange in `sharded`
 
 
 # train(folder, steps) trains up to a step, and saves the trainer's own checkpoint. It
@@ -40,6 +41,7 @@ class Exchange(NamedTuple):
     edits: Sequence[Edit]
     keeps_state: bool = False  # then it gets error feedback, else a compressor
     slices: int = 0  # if set, only bytes between these blocks of devices count
+    shards: int = 0  # if set, it gets PowerSGD, for a model in as many shards
 
 
 class Local(NamedTuple):

@@ -8,8 +8,10 @@ from unittest import mock
 
 import maxtext
 import numpy as np
+from flax import nnx
 from jax.experimental import mesh_utils
 from maxtext.trainers.pre_train import train as trainer
+from maxtext.utils import train_utils
 
 from benchmarks.trainers import cases
 from benchmarks.trainers.cases import Exchange, Local, Run
@@ -56,13 +58,21 @@ def train(folder: Path, steps: int, **settings) -> Run:
         compiled.append(compile_step(*args, **kwargs))
         return compiled[-1]
 
+    states, train_loop = [], trainer.train_loop
+
+    def keep_state(*args, **kwargs):
+        states.append(train_loop(*args, **kwargs))
+        return states[-1]
+
     with (
+        mock.patch.object(trainer, "train_loop", keep_state),
         mock.patch.object(trainer, "aot_compile_step", keep),
         mock.patch.object(mesh_utils, "create_hybrid_device_mesh", slices_in_order),
     ):
         trainer.main(["train", str(base), *(f"{k}={v}" for k, v in settings.items())])
     rows = map(json.loads, metrics.read_text().splitlines())
-    return Run([*map(mean_loss, rows)], compiled[0])
+    kept = states[0]["model"].get("kept") if isinstance(states[0], nnx.State) else None
+    return Run([*map(mean_loss, rows)], compiled[0], kept)
 
 
 def slices_in_order(inside, between, devices, **_) -> np.ndarray:
@@ -111,6 +121,42 @@ ACCUMULATION = Edit(
         total, bagua_jax.Workers.on(state.model.mesh, "data"), exchange=exchange,
         batch=data, shardings=params_shardings)(loss_model, data)""",
 )
+BY_SHARD = [
+    Edit(
+        train_utils,
+        "setup_train_loop",
+        "    # The train state is wrapped in the TrainStateNNX module.\n",
+        """    params = nnx.state(model, nnx.Param), nnx.State({})
+    shardings = jax.tree.map(lambda x: x.sharding, params)
+    by_shard = bagua_jax.sharded(bagua_jax.stacked(exchange, "layers"), shardings)
+    workers = bagua_jax.Workers.on(mesh.abstract_mesh, "data")
+    like = bagua_jax.exchange_state(by_shard, workers, params)
+""",
+    ),
+    Edit(
+        train_utils,
+        "setup_train_loop",
+        "      return train_state_nnx.TrainStateNNX(model, optimizer)\n",
+        """      kept = bagua_jax.exchange_state(by_shard, workers, params)
+      model.kept = nnx.data(
+          {k: nnx.Variable(kept[k], out_sharding=like[k].sharding.spec) for k in kept})
+      return train_state_nnx.TrainStateNNX(model, optimizer)
+""",
+    ),
+    gradient(
+        "batch=data",
+        'exchange=bagua_jax.sharded(bagua_jax.stacked(exchange, "layers"), '
+        "(params_shardings, custom_params))",
+        "state=state.model.kept",
+        axis="data",
+    ),
+    Edit(  # or the step would write the old error feedback over the new one
+        trainer,
+        "train_step",
+        "custom_param_filter, nnx.Intermediate))",
+        'custom_param_filter, nnx.Intermediate, nnx.PathContains("kept")))',
+    ),
+]
 in_slices = functools.partial(
     train, num_slices=2, dcn_data_parallelism=2, ici_fsdp_parallelism=2
 )
@@ -139,6 +185,14 @@ EXCHANGE = [
         functools.partial(in_slices, gradient_accumulation_steps=4),
         [ACCUMULATION],
         slices=2,
+    ),
+    Exchange(
+        "MaxText, 2 slices, PowerSGD",
+        functools.partial(in_slices, param_scan_axis=0),
+        BY_SHARD,
+        keeps_state=True,
+        slices=2,
+        shards=2,
     ),
 ]
 

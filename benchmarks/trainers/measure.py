@@ -1,11 +1,14 @@
 """Measure the cases of one driver, inside its trainer's environment."""
 
+import collections
 import functools
 import warnings
 from pathlib import Path
 from unittest import mock
 
+import jax
 import numpy as np
+import optax
 import orbax.checkpoint as ocp
 
 import bagua_jax
@@ -18,12 +21,15 @@ from benchmarks.trainers.oracle import Loop
 
 
 def exchange_row(case: Exchange, folder: Path) -> dict:
-    """Run a trainer unchanged, with the exact mean, and with 8 bits."""
+    """Run a trainer unchanged, with the exact mean, and with 8 bits or PowerSGD."""
     codec = compressors.blockwise(8, 128, keep_zero=True)
     exact, compressed = compressors.identity(), codec
     if case.keeps_state:
         exact = algorithms.gradient_allreduce(axis_name="data")
         compressed = algorithms.compressed_mean(codec, axis_name="data")
+    if case.shards:  # lossless, and with a state that the trainer must carry
+        exact = algorithms.ef_sgd(compressors.identity(), axis_name="data")
+        compressed = heads_merged(algorithms.powersgd(rank=4, axis_name="data"))
     plain = case.train(new(folder, "plain"), STEPS)
     with edited(case.edits, {"bagua_jax": bagua_jax, "exchange": exact}):
         same = case.train(new(folder, "exact"), STEPS)
@@ -35,6 +41,10 @@ def exchange_row(case: Exchange, folder: Path) -> dict:
     def count(run):
         return assumed_count(run.compiled).bytes_between(owners)
 
+    if case.shards:
+        errors = [x[...] for name, x in run.kept.items() if "/error/" in name]
+        facts |= {"shards": case.shards, "state_share": largest_share(run.kept)}
+        facts |= {"lost_feedback": not any(map(np.any, errors))}
     return facts | {
         "keeps_state": case.keeps_state,
         "exact_error": distance(plain.losses, same.losses),
@@ -92,6 +102,7 @@ def with_resume(case: Exchange | Local, folder: Path) -> tuple[Run, dict]:
     first = train(new(folder, "resumed"), SAVED)
     rest = train(folder / "resumed", STEPS)
     ours = ("value_and_grad:", "grad:", "exchanged:", "local_training:")
+    ours += ("exchange_state:", "powersgd:", "sharded:", "stacked:")
     texts = {str(w.message) for w in caught if str(w.message).startswith(ours)}
     return whole, {
         "name": case.name,
@@ -100,6 +111,14 @@ def with_resume(case: Exchange | Local, folder: Path) -> tuple[Run, dict]:
         "resume_error": distance(whole.losses, first.losses + rest.losses),
         "warnings": sorted(texts),
     }
+
+
+def largest_share(kept) -> float:
+    """Return the share of one worker's state that the fullest device holds."""
+    held: collections.Counter = collections.Counter()
+    for x in jax.tree.leaves(kept):
+        held.update({s.device: s.data.nbytes for s in x.addressable_shards})
+    return max(held.values()) / sum(x.nbytes / len(x) for x in jax.tree.leaves(kept))
 
 
 def distance(expected: list[float], found: list[float]) -> float:
@@ -126,6 +145,26 @@ def diloco(axis_name: str):
         outer_learning_rate=cases.OUTER_RATE,
         outer_momentum=cases.OUTER_MOMENTUM,
     )
+
+
+def heads_merged(tx: optax.GradientTransformation) -> optax.GradientTransformation:
+    """Give a transform each kernel of attention as a matrix, with its heads merged."""
+
+    def matrix(path, x):
+        if x.ndim != 3:
+            return x
+        if "out" in jax.tree_util.keystr(path, simple=True, separator=" ").split():
+            return x.reshape(-1, x.shape[2])  # [heads, width, outputs]
+        return x.reshape(len(x), -1)  # [inputs, heads, width]
+
+    def update(grads, state, params=None):
+        means, state = tx.update(jax.tree.map_with_path(matrix, grads), state)
+        return jax.tree.map(lambda x, grad: x.reshape(grad.shape), means, grads), state
+
+    def init(params):
+        return tx.init(jax.tree.map_with_path(matrix, params))
+
+    return optax.GradientTransformation(init, update)
 
 
 def save_workers(folder: Path | str, state) -> None:

@@ -1,9 +1,11 @@
 """The two tables, and the limits that their rows must keep."""
 
+import math
+
 TITLES = {
     "exchange": "exchange=: errors are the largest relative difference to the plain "
     "trainer's six losses;\nbytes per worker and temporary memory are those of 8 bits, "
-    "as ratios to the plain step.",
+    "or of PowerSGD if the row names it,\nas ratios to the plain step.",
     "local": "local_training with DiLoCo and 2 local steps: errors are the largest "
     "relative difference of\nsix losses; bytes are those to other workers, per device "
     "and step.",
@@ -21,6 +23,12 @@ def error(key: str):
     )
 
 
+def feedback(row: dict) -> str:
+    if "state_share" in row:
+        return f"{row['state_share']:.2f} per device"
+    return "yes" if row["keeps_state"] else "no"
+
+
 def resume(row: dict) -> str:
     return f"off by {row['resume_error']:.0e}" if row["resume_error"] else "same losses"
 
@@ -30,8 +38,8 @@ COLUMNS = {
     "exchange": FIRST
     | {
         "exact mean, error": error("exact_error"),
-        "8 bits, error": error("compressed_error"),
-        "error feedback": lambda row: "yes" if row["keeps_state"] else "no",
+        "compressed, error": error("compressed_error"),
+        "error feedback": feedback,
         "plain bytes": lambda row: f"{row['plain_bytes']:,.0f}",
         "bytes, ratio": ratio("bytes"),
         "memory, ratio": ratio("memory"),
@@ -68,6 +76,10 @@ def faults(row: dict) -> list[str]:
     limits = dict.fromkeys(("exact_error", "loop_error", "rival_error"), ROUNDING)
     limits |= {"background_error": ROUNDING}
     limits |= {"compressed_error": 0.05, "resume_error": 0}
+    if "shards" in row:  # PowerSGD learns more slowly at first, but it must learn
+        row = row | {"last_loss": row["losses"][-1]}
+        limits |= {"compressed_error": math.inf, "last_loss": row["losses"][0] / 2}
+        limits |= {"state_share": 1.05 / row["shards"], "lost_feedback": 0}
     is_local = "loop_error" in row
     limits |= {"bytes": (0.51 if is_local else 0.3) * row["plain_bytes"]}
     limits |= {"bytes_outside_exchanges": 0.01 * row["plain_bytes"]}

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import checks, mesh_axes
+from bagua_jax._internal import checks, in_optax, mesh_axes
 from bagua_jax._internal.extra_args import on_parts
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.training._exchange import trees
@@ -177,9 +177,11 @@ def _update_of(tx: Any, state: Any) -> Callable[..., Any]:
     """Return the ``update`` that a wrapper of a step calls, given its state.
 
     That of :func:`sharded` places its arrays as the parameters are, and the model
-    should follow it. Any other one must keep its shardings to itself.
+    should follow it. Any other one must keep its shardings to itself, as registered
+    algorithms do.
     """
-    return tx.update if _is_in(state) else mesh_axes.on_any_mesh(tx.update)
+    is_ready = in_optax.is_fitted(tx.update) or _is_in(state)
+    return tx.update if is_ready else mesh_axes.on_any_mesh(tx.update)
 
 
 def _is_in(state: Any) -> bool:

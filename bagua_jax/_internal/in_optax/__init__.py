@@ -64,6 +64,11 @@ def fitted(
     return make
 
 
+def is_fitted(update: Any) -> bool:
+    """Return whether a function is the ``update`` of a registered algorithm."""
+    return isinstance(update, functools.partial) and update.func is _fitted_update
+
+
 def has_algorithm(jaxpr: Any) -> bool:
     """Return whether a jaxpr has an operation of a registered algorithm's update."""
     scopes = (str(eqn.source_info.name_stack) for eqn in forms.all_equations(jaxpr))

@@ -40,6 +40,7 @@ LAYOUTS = {  # the mesh, the axes of the batch, of FSDP and of tensors, and the 
         "model",
         {"joined": "fsdp"},
     ),
+    "unit": ({"data": 4, "fsdp": 1}, BOTH, "fsdp", None, {"joined": "fsdp"}),
     "nodes": ({"data": 4, "model": 2}, "data", "data", "model", {"nodes": 2}),
 }
 KINDS = {  # the axes, and whether the mesh is set

@@ -462,7 +462,9 @@ def average(
             grads = watch.inputs(grads)
         grads = structure.unflatten(grads)
         new, means, is_finite = debugging.watched(program)(old, grads, params)
-        new = plan.to_dict(new)
+        new = {
+            k: mesh_axes.typed_like(x, held[k]) for k, x in plan.to_dict(new).items()
+        }
         if new:
             means, new = guard.applied(is_finite, means, new, held)
     means = watch.results(jax.tree.leaves(means))

@@ -318,6 +318,12 @@ def test_loss_and_gradients_are_those_of_one_device(way, seed):
     assert error < 1e-3
 
 
+@pytest.mark.release_except("spread-43")
+@pytest.mark.parametrize("way, seed", [(spread, 43), (algorithm, 40), (chain, 48)])
+def test_a_seed_on_which_the_compiler_failed(way, seed):
+    assert error_of(case_of(seed, way), way) < 1e-3
+
+
 @pytest.mark.release_except("gradient_allreduce")
 @pytest.mark.parametrize("name", ["gradient_allreduce", "powersgd"])
 def test_scanned_gradients_keep_the_shardings_of_the_plain_step(name):

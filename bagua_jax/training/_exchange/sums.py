@@ -15,6 +15,7 @@ from bagua_jax import primitives
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.mesh_axes import to_spec
+from bagua_jax._internal.workarounds import propagation
 from bagua_jax.primitives import collectives
 from bagua_jax.training._exchange import dimensions, products, weights
 from bagua_jax.training._exchange.dimensions import shape_of
@@ -140,9 +141,13 @@ class Sums:
                 continue
             # All operands must give a worker the same rows.
             blocks, outer = found[0][1].blocks, self.grid.dividing(*found[0])
+            xs = [v.x for v in ins]
+            if any(rows.blocks != blocks for _, rows in found):
+                # Rows move, and the model must not follow them: XLA fails on a lookup.
+                xs = [propagation.entering(x) for x in xs]
             xs = [
-                None if dim is None else self.grid.split(v.x, Rows(dim, blocks), outer)
-                for v, dim in pairs
+                None if dim is None else self.grid.split(x, Rows(dim, blocks), outer)
+                for x, dim in zip(xs, dims, strict=True)
             ]
             needs = union(v.needs for v, dim in pairs if dim is not None)
             size = math.prod(shape_of(eqn.outvars[0]))

@@ -243,9 +243,9 @@ def _groups(keys: Sequence[Hashable]) -> dict[Any, list[int]]:
 def _exact_hop(
     collective: Callable[[jax.Array], jax.Array], arrays: list[jax.Array]
 ) -> list[jax.Array]:
-    """Send arrays that differ only in their last axis, as one message per dtype."""
+    """Send arrays; those that differ only in their last axis share a message."""
     arrays = list(arrays)
-    for at in _groups([x.dtype for x in arrays]).values():
+    for at in _groups([(x.dtype, x.shape[:-1]) for x in arrays]).values():
         message = collective(jnp.concatenate([arrays[i] for i in at], -1))
         ends = np.cumsum([arrays[i].shape[-1] for i in at])[:-1]
         for i, x in zip(at, jnp.split(message, ends, -1), strict=True):

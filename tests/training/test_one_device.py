@@ -319,8 +319,10 @@ def test_loss_and_gradients_are_those_of_one_device(way, seed):
 
 
 @pytest.mark.release_except("spread-43")
-@pytest.mark.parametrize("way, seed", [(spread, 43), (algorithm, 40), (chain, 48)])
-def test_a_seed_on_which_the_compiler_failed(way, seed):
+@pytest.mark.parametrize(
+    "way, seed", [(spread, 43), (algorithm, 40), (chain, 48), (codec, 88)]
+)
+def test_a_seed_that_raised_an_error(way, seed):
     assert error_of(case_of(seed, way), way) < 1e-3
 
 

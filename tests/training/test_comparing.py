@@ -222,6 +222,21 @@ def test_compare_is_not_equal_in_silence(tx, spoil, returns, expected):
     assert re.match(expected, said), said
 
 
+def test_a_wrong_update_is_found_after_a_warm_up_from_zero():
+    def make(tx):
+        def step(state, x):
+            loss, grads = jax.value_and_grad(lambda w: jnp.mean((w - x) ** 2))(state[0])
+            updates, moments = tx.update(grads, state[1])
+            return (state[0] + updates, moments), loss
+
+        return jax.jit(step)
+
+    plain, ascent = optax.adam(WARM_UP), optax.adam(lambda k: -WARM_UP(k))
+    state = jnp.zeros(4), plain.init(jnp.zeros(4))
+    said = bagua_jax.compare(make(plain), make(ascent), state, jnp.arange(4.0))
+    assert re.match("different: .* is -1 times the plain one.* step 2", said), said
+
+
 def test_one_wrong_row_of_a_gradient_is_found():
     said = verdict(optax.adam(1e-3), lambda g: g.at[-1].set(0))
     assert said.startswith("different") and "of its change" in said, said

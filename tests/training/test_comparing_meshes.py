@@ -13,9 +13,11 @@ import bagua_jax
 from bagua_jax import Workers, compare
 from bagua_jax.algorithms import bytegrad, local_sgd
 
-pytestmark = pytest.mark.skipif(
-    jax.__version_info__ >= (0, 12, 2), reason="XLA's fault is fixed"
-)
+pytestmark = [
+    pytest.mark.skipif(jax.__version_info__ >= (0, 12, 2), reason="XLA is mended"),
+    # With both axes as workers, exchange= would avoid the fault.
+    pytest.mark.filterwarnings("ignore:.*the batch is also divided over"),
+]
 
 RNG = np.random.default_rng(0)
 X, W, Y = (np.float32(RNG.normal(size=s)) for s in [(8, 64), (64, 16), (8, 16)])
@@ -49,7 +51,7 @@ def make_step(has, mesh):
     def step(w, batch):
         take = jax.value_and_grad(loss_fn)
         if "compresses" in has:
-            workers = Workers.on(mesh, ("data", "fsdp"), joined=None)
+            workers = Workers.on(mesh, "data")
             exchange = bytegrad(axis_name=workers.axis_name)
             take = bagua_jax.value_and_grad(loss_fn, workers, exchange=exchange)
         loss, grad = take(w, batch)
@@ -86,6 +88,20 @@ def test_the_step_whose_loss_xla_changes_is_named(plain, new, culprit):
     right = re.findall(r"Without any shardings, the loss is (\S+) in both", said)
     assert float(right[0]) == pytest.approx(LOSS, rel=1e-5)
     assert "jax 0.12.2" in said and not re.search("compress|mean over rows", said)
+
+
+@pytest.mark.release_except("permutes-undecided")
+@pytest.mark.parametrize(
+    ("new", "start"), [("permutes", "undecided"), ("permutes, compresses", "different")]
+)
+def test_a_fault_that_both_steps_share_is_named(new, start):
+    said = verdict("permutes", new)
+    assert re.match(f"{start}: even the compiled plain step is wrong.*0.12.2", said)
+
+
+@pytest.mark.release
+def test_steps_that_xla_leaves_alone_are_equal():
+    assert verdict("", "").startswith("equal")
 
 
 @pytest.mark.release

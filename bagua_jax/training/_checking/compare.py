@@ -50,12 +50,13 @@ def compare(
 
     Each call of a step gets a copy of the arguments, so it may donate them, or update
     NNX objects and ``jax.Ref`` in place. A step of ``local_training`` stays as it was.
-    If workers differ, the steps are called again: until a parameter moves, and for the
+    The steps are called again until a parameter moves, and if workers differ, for the
     loss of a second step. If results differ, they also run on inputs that are perturbed
     in their last bits, to measure the effect of rounding; without noise; and with the
     same rows on all workers. In bfloat16, rounding hides errors of up to about a fifth
-    of an update. On a mesh of three axes before jax 0.12.2, steps that differ also run
-    without their shardings, because XLA can partition them wrongly.
+    of an update. On a mesh of three axes before jax 0.12.2, the steps also run without
+    their shardings, because XLA can partition them wrongly. That needs a model that
+    fits on one device; a fault that both steps share is only found without noise.
 
     Args:
         plain_step: ``plain_step(state, batch, *others)``, without this library. A step

@@ -124,9 +124,14 @@ class Comparison:
     @functools.cached_property
     def limits(self) -> dict[Path, Tolerance]:
         """The tolerance of each result, with measured rounding if that is needed."""
+        if all(self._exact[k].allows(x) for k, x in self.moved.items()):
+            return self._exact
+        return self.with_rounding
+
+    @functools.cached_property
+    def with_rounding(self) -> dict[Path, Tolerance]:
+        """The tolerance of each result, with measured rounding."""
         limits = self._exact
-        if all(limits[k].allows(x) for k, x in self.moved.items()):
-            return limits
         for step in self._perturbed():
             found = self.changes_in(step)
             limits = {k: limits[k].widened(found[k]) for k in limits}

@@ -2,15 +2,18 @@
 
 Before jax 0.12.2 it can permute the rows of a product on a mesh of three axes, and not
 permute them back. So both steps run again with every array whole on every device,
-except inside of a ``shard_map``. Only a difference that then vanishes is XLA's.
+except inside of a ``shard_map``. A difference that then vanishes is XLA's, and so is a
+change in the plain step's own results.
 """
 
 from collections.abc import Sequence
 from typing import Any
 
 import jax
+import numpy as np
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
+from jax.tree_util import keystr
 
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms, kinds
@@ -30,6 +33,7 @@ _LEAST_ERROR = 0.1
 _LEAST_SIZE = 64
 
 _FAULT = "before jax 0.12.2, XLA can partition a step wrongly on a mesh of three axes"
+_CURE = "Use jax 0.12.2 or later, or a mesh of two axes."
 UNCHECKED = (
     f" Or the compiled step is wrong: {_FAULT}. The steps could not run without their "
     "shardings to test that; pass the jitted steps of a model that fits on one device."
@@ -72,9 +76,28 @@ def verdict(found: Comparison, whole: Comparison) -> str:
         evidence = f"it differs by {whole.error([k]):.2%}"
     cause = (
         f"{subject} wrong. Without any shardings, {evidence}. The cause is that "
-        f"{_FAULT}. Use jax 0.12.2 or later, or a mesh of two axes."
+        f"{_FAULT}. {_CURE}"
     )
     return wording.mistake(found, cause, k)
+
+
+def of_plain_step(found: Comparison) -> str:
+    """Say that the plain step's own results depend on its shardings; or return ""."""
+    unsharded = rewriting.rewritten(found.steps[0], _unsharded)
+    right = steps.attempt(lambda: found.changes_in(unsharded))
+    if right is None:
+        return ""
+    for k in found.arrays:
+        length = np.linalg.norm(right[k])
+        error = distance(right[k], found.change(k)) / length if length else 0
+        is_large = right[k].size >= _LEAST_SIZE and error >= _LEAST_ERROR
+        if is_large and not found.with_rounding[k].allows(right[k]):
+            return (
+                f"{'different' if found.wrong else 'undecided'}: even the compiled "
+                f"plain step is wrong. Its change of {keystr(k)} is {error:.0%} off "
+                f"the one without any shardings. The cause is that {_FAULT}. {_CURE}"
+            )
+    return ""
 
 
 def _vanishes(k: Path, found: Comparison, whole: Comparison) -> bool:

@@ -27,6 +27,7 @@ def until_parameters_move(first: Comparison, plain: Program) -> Comparison:
 
     At the learning rate 0 and among micro-batches, one call cannot show whether workers
     that differ will agree on the parameters, or whether a summed gradient changes them.
+    Nor can it show a wrong update, so steps that agree must also agree later.
     """
     matching = first.matching
     parameters = matching.parameters
@@ -35,12 +36,16 @@ def until_parameters_move(first: Comparison, plain: Program) -> Comparison:
     if any(map(first.has_moved, parameters)):
         return first
     unmatched = set(matching.unmatched) - matching.discrete
-    if not (first.apart or unmatched or (plain.averages_a_sum and first.wrong)):
+    is_open = first.apart or unmatched or (plain.averages_a_sum and first.wrong)
+    seems_equal = not first.wrong and wording.agreement(first).startswith("equal")
+    if not (is_open or seems_equal):
         return first
     runs = itertools.islice(first.steps[0].runs(), _MOST_CALLS)
     for calls, results in enumerate(map(matching.of_plain, runs), 1):
         if any(np.any(results[k].value != first.plain[k]) for k in parameters):
-            return first.of(*(dataclasses.replace(x, calls=calls) for x in first.steps))
+            both = (dataclasses.replace(x, calls=calls) for x in first.steps)
+            later = first.of(*both)
+            return later if is_open or later.wrong else first
     return first
 
 
@@ -72,17 +77,25 @@ class Judge:
         if cause := self._hidden_by_mean(found):
             return f"different: {cause}"
         if not found.wrong:
-            cause = causes.of_idle_check(self.plain, self.new)
-            return f"different: {cause}" if cause else wording.agreement(found)
+            if cause := causes.of_idle_check(self.plain, self.new):
+                return f"different: {cause}"
+            return self._of_shared_fault(found) or wording.agreement(found)
         if not self.is_at_risk:
             return self._of_difference(found)
         if whole := partitioning.without_shardings(found):
-            return partitioning.verdict(found, whole) or self._of_difference(found)
+            text = partitioning.verdict(found, whole)
+            return text or self._of_shared_fault(found) or self._of_difference(found)
         text = self._of_difference(found)
         blames_loss = (
             text.startswith("different") and found.matching.loss in found.wrong
         )
         return text + partitioning.UNCHECKED * blames_loss
+
+    def _of_shared_fault(self, found: Comparison) -> str:
+        """Give the verdict if XLA has changed both steps alike."""
+        if not self.is_at_risk or self.plain.draws:  # noise may depend on shardings
+            return ""
+        return partitioning.of_plain_step(found)
 
     def _of_difference(self, found: Comparison) -> str:
         """Explain a difference between steps that XLA has compiled rightly."""

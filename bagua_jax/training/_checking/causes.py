@@ -163,7 +163,7 @@ def of_factor(plain: Program) -> str:
     return (
         f"{of_summed_gradient(plain)}. The edit gives the mean, so multiply SGD's "
         f"learning rate by {count}, and divide a limit for clipping and Adam's eps by "
-        f"{count}."
+        f"{count}. Divide SGD's weight decay by {count}, too."
     )
 
 

@@ -353,3 +353,13 @@ def test_the_config_of_the_manual_has_four_bounds(tmp_path):
     assert all(shares(run)["eval/gap"].max() < 1 for run in runs)
     with pytest.warns(UserWarning, match="of gradient_norm_sq. Choose gap as the"):
         experiments.compare(runs[:1], metric="gradient_norm_sq", theory=True)
+
+
+@pytest.mark.release
+def test_rounding_raises_a_random_bound_as_soon_as_the_run_has_stopped(train):
+    options = {"task": "quadratic", "sharding": "label", "workers": 4, "steps": 400}
+    entry = {"name": "diana", "compressor": "qsgd(4)"}
+    run = train(entry, "0.2/L_max", compute="float32", eval_every=10, **options)
+    found, key = proved(run), "eval/excess_loss"
+    assert found.rounding[key] < 1e-11
+    assert column(run.metrics, key)[-1] <= column(found.records, key)[-1]

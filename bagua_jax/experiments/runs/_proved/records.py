@@ -54,7 +54,8 @@ def of(
         roots = metric.offset + falling
         values = np.array([abs(x.get(key) or 0.0) for x in evaluated.values()])
         excess = values ** (1 / metric.power) - roots
-        is_above = excess > bound.is_random * _UNLIKELY * falling
+        is_by_chance = bound.is_random & ~_has_stopped(steps, values, bound.speed)
+        is_above = excess > is_by_chance * _UNLIKELY * falling
         if is_above.any():
             is_explained = excess <= _rounding(
                 steps, metric, losses, bound, precision()
@@ -76,6 +77,13 @@ def of(
         for k, step in enumerate(evaluated)
     ]
     return records, rounding
+
+
+def _has_stopped(steps: np.ndarray, values: np.ndarray, speed: float) -> np.ndarray:
+    """Return where a metric has not halved while the distance's bound fell tenfold."""
+    since = steps - 2 * math.log(_UNLIKELY) / speed
+    earlier = np.searchsorted(steps, since, side="right") - 1
+    return (earlier > 0) & (2 * values > values[earlier])
 
 
 def precision_of(run: Run, task: Task, batches: Feed, losses: Losses) -> float:

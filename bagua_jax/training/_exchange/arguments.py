@@ -26,6 +26,7 @@ from bagua_jax.training._exchange.grid import Grid, Rows
 _Judge = Callable[[int, Layout], str | None]
 
 _REPEATED = 0.15  # of the parameters' bytes; the devices of a worker may repeat as many
+_IF_SHARDED = " If these parameters are sharded too, pass shardings= or use sharded()."
 
 _expect_p = Primitive("expect_shardings")
 _expect_p.multiple_results = True
@@ -168,7 +169,7 @@ def expect_one_device_per_row(
             f"{grid.size(axes)} devices of a worker first sum these gradients, and "
             "then each sends all of them. Make both axes the workers, so that each "
             f"device sends its part: Workers.on(mesh, {(grid.axes[0], axes[0])}, "
-            f"joined=None).{more}"
+            f"joined=None).{'' if grid.is_explicit else _IF_SHARDED}{more}"
         )
 
     if not judge(0, grid.layout(P(tuple(grid.sizes)))):  # not even on all axes

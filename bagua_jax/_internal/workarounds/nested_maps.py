@@ -8,7 +8,7 @@ the correction stays for the whole process. It changes only what would be wrong.
 """
 
 import functools
-import importlib
+import sys
 
 _CHOICE = "_get_spmdaxis_ctx_mesh"
 
@@ -16,7 +16,7 @@ _CHOICE = "_get_spmdaxis_ctx_mesh"
 @functools.cache
 def lower_on_own_mesh() -> None:
     """Correct JAX's choice of the mesh; do nothing if its private names changed."""
-    module = importlib.import_module("jax._src.shard_map")
+    module = sys.modules.get("jax._src.shard_map")
     choose = getattr(module, _CHOICE, None)
     if choose is None:
         return

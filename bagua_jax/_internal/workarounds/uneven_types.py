@@ -6,12 +6,12 @@ trace is never compiled with its types, so the check is off while it is made.
 """
 
 import contextlib
+import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
 
 import jax
-from jax._src import core
 
 _CHECK = "_check_divisibility"
 _ONE_AT_A_TIME = threading.RLock()
@@ -21,6 +21,7 @@ _IS_ALLOWED = jax.make_user_context(False)  # it keeps these traces apart in cac
 @contextlib.contextmanager
 def allowed() -> Iterator[None]:
     """Allow uneven types in this thread; do nothing if JAX's private names changed."""
+    core = sys.modules.get("jax._src.core")
     with _ONE_AT_A_TIME, contextlib.ExitStack() as stack:
         check = getattr(core, _CHECK, None)
         cached: Any = getattr(core, "get_sharding", None)

@@ -3,7 +3,7 @@
 import contextlib
 import dataclasses
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -181,7 +181,7 @@ class Grid:
         dropped = *self.axes, *mesh_axes.unit_axes(self.mesh)
         return mesh_axes.retyped(x, self.mesh, (), dropped)
 
-    def for_product(self, weight: Any) -> Any:
+    def for_product(self, weight: Any, contracted: Sequence[int]) -> Any:
         """Gather a weight over the workers, where XLA could multiply it wrongly.
 
         We keep the rows on the workers. If these have two axes, one of which shards the
@@ -192,6 +192,10 @@ class Grid:
         is_at_risk = len(own) > 1 and self.size(own) < math.prod(self.sizes.values())
         if not (propagation.CAN_BE_WRONG and is_at_risk) or self.is_explicit:
             return weight
+        # The two passes must not share a gather, or every whole weight would stay in
+        # memory between them. Only one of them sums over the last dimension.
+        if jnp.ndim(weight) - 1 in contracted:
+            weight = jax.lax.optimization_barrier(weight)
         options = {"in_specs": P(), "out_specs": P(), "axis_names": set(own)}
         return jax.shard_map(lambda x: x, mesh=self.mesh, **options)(weight)
 

@@ -85,7 +85,8 @@ class Sums:
         """Run an equation unchanged."""
         xs, grid = [v.x for v in ins], self.grid
         if eqn.primitive.name == "dot_general" and any(v.rows for v in ins):
-            xs = [v.x if v.rows else grid.for_product(v.x) for v in ins]
+            pairs = zip(ins, eqn.params["dimension_numbers"][0], strict=True)
+            xs = [v.x if v.rows else grid.for_product(v.x, dims) for v, dims in pairs]
         groups = eqn.params.get("feature_group_count", 1)
         if groups == 1 or grid.mesh is None or grid.explicit() or ins[1].rows:
             return jaxprs.apply(eqn, *xs)

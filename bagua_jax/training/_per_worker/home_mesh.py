@@ -23,8 +23,14 @@ def of(workers: Any) -> Mesh | None:
     users, _ = workers._in_users_program
     if not isinstance(users, Mesh) or users is workers.mesh:
         return None
-    is_set = jax.sharding.get_abstract_mesh() == users.abstract_mesh
-    return users if is_set or mesh_axes.is_explicit(users) else None
+    return users if mesh_axes.is_explicit(users) or _is_set(users) else None
+
+
+def _is_set(mesh: Mesh) -> bool:
+    try:
+        return jax.sharding.get_mesh().shape == mesh.shape
+    except ValueError:  # under jit, JAX shows only the abstract mesh
+        return jax.sharding.get_abstract_mesh() == mesh.abstract_mesh
 
 
 def jit(

@@ -158,7 +158,7 @@ AROUND = {
 
 
 @pytest.mark.release_except(
-    "sam-guarded", "mechanize-scaled", "schedule_free_sgd-alone"
+    "sam-guarded", "mechanize-scaled", "cocob-scaled", "schedule_free_sgd-alone"
 )
 @pytest.mark.parametrize("around", AROUND)
 @pytest.mark.parametrize("name", OPTIMIZERS)

@@ -81,8 +81,10 @@ def in_step(
         if not sources or any(_is_compared(step, p, k) for k in anchors):
             continue
         added = _added(step, sources)
+        # A statistic that reads the parameter, as COCOB's reward does, is no bound.
+        stored = added | unknowns(*(x for k in sources for x in _updated(step, k)))
         pulling = [
-            k for k in anchors if reads >> k & 1 and _is_pulled(step, p, k, added)
+            k for k in anchors if reads >> k & 1 and _is_pulled(step, p, k, stored)
         ]
         if pulling:
             lost[p] = sorted(sources, key=lambda k: k not in pulling)
@@ -129,7 +131,7 @@ def _is_read(step: Step, p: int, trained: int, added: set[int]) -> bool:
     return any(step.sums.reaches(trained, x, added) for x in new)
 
 
-def _is_pulled(step: Step, p: int, k: int, added: set[int]) -> bool:
+def _is_pulled(step: Step, p: int, k: int, stored: set[int]) -> bool:
     """Return whether the move of a parameter has a term ``point - parameter``."""
     sums, types, old, new = step
     # A scalar that stays as it is may be a learning rate.
@@ -139,7 +141,7 @@ def _is_pulled(step: Step, p: int, k: int, added: set[int]) -> bool:
     snapshot = frozenset([k])
 
     def follows(x: Sum) -> bool:
-        return sums.reaches(1 << p, x, added)
+        return sums.reaches(1 << p, x, stored)
 
     def is_bounded(x: Sum) -> bool:  # such as `start + clip(parameter - start)`
         return new[k] == old[k] and follows(x)

@@ -422,6 +422,9 @@ NAMES: Mapping[str, str] = {
     "schedules:every": "_former:every",
     "spreading:own_gradients": "training._global_batch.spread:wrap_gradients",
     "topologies.base:is_connected": "_former:is_connected",
+    "training._exchange.door:_complain": "training._former:complain",
+    "training.sharding:_stack_states": "training._former:stack_states",
+    "training.wrappers:_zeros_of_type": "_internal.mesh_axes:zeros_like",
 }
 """Maps old names of module attributes to new ones, both as ``module:name``."""
 

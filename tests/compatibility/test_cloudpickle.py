@@ -8,6 +8,7 @@ import importlib
 import pickle
 import subprocess
 import sys
+import warnings
 
 import cloudpickle
 import jax
@@ -117,10 +118,12 @@ def test_the_transform_of_a_config_is_sent():
 
 STORE = """
 import pickle, sys
-import cloudpickle, table, bagua_jax
+import cloudpickle, jax, table, bagua_jax
 transforms = {row.algorithm: row.make("w") for row in table.ONE_EACH}
 accumulated = bagua_jax.accumulate(transforms["bytegrad"], 2)
 transforms["wrappers"] = bagua_jax.skip_not_finite(accumulated, "w")
+shards = {"shard_axis": "model", "num_shards": 1}
+transforms["sharded"] = bagua_jax.sharded(accumulated, jax.P("model"), **shards)
 stored = {name: cloudpickle.dumps(tx) for name, tx in transforms.items()}
 pickle.dump(stored, sys.stdout.buffer)
 """
@@ -152,3 +155,27 @@ def test_transforms_that_a_release_has_stored_load_and_trace(release):
         except Exception as error:
             failures[repr(error)] = name
     assert len(stored) > 50 and not failures
+
+
+STORE_GRADIENT = """
+import sys
+import cloudpickle, bagua_jax
+workers, codec = bagua_jax.Workers.simulate(2), bagua_jax.compressors.topk(1.0)
+take = bagua_jax.grad(lambda w, x: (x @ w).sum(), workers, exchange=codec)
+cloudpickle.dump(take, sys.stdout.buffer)
+"""
+
+
+@pytest.mark.release
+def test_a_gradient_function_that_the_last_release_has_stored_runs():
+    if subprocess.run(
+        ["git", "cat-file", "-e", LAST_RELEASE], cwd=record.HERE
+    ).returncode:
+        pytest.skip("needs the history of the repository")
+    with record.checked_out(LAST_RELEASE) as checkout:
+        command = [sys.executable, "-c", STORE_GRADIENT]
+        env = record.importing(checkout)
+        take = pickle.loads(subprocess.check_output(command, cwd=checkout, env=env))
+    with warnings.catch_warnings(action="ignore", category=UserWarning):  # of bytes
+        found = take(jnp.ones((64, 8)), jnp.ones((4, 64)))
+    np.testing.assert_array_equal(found, np.full((64, 8), 4.0))

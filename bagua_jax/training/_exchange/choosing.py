@@ -107,9 +107,9 @@ def choose(
     names: Sequence[str],
     layouts: Sequence[Layout],
     price: Price,
-    state: Any,
     caller: str,
     takes_complex: bool,
+    state: Any = None,
 ) -> list[int]:
     """Return the indices of the gradients to exchange, and warn about the others."""
     leaves, crossings = found.leaves, found.crossings

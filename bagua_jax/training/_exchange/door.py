@@ -215,7 +215,7 @@ def _make(
             found, names = traced.run(senders), trees.names(arrays)
             choosing.require_sum(grid, found.crossings, traced.closed.jaxpr, caller)
             at = choosing.choose(
-                grid, found, names, traced.layouts, price, state, caller, bool(able)
+                grid, found, names, traced.layouts, price, caller, bool(able), state
             )
             sums = _scatter(senders, found, at, traced.layouts) if price.codec else {}
             grads = [sums.get(i, jnp.asarray(v.x)) for i, v in enumerate(found.leaves)]

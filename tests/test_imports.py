@@ -393,13 +393,15 @@ INTERNALS = {
         "planning.schedule",
         "experiments.runs._accounting.counting",
     },
+    r"'jax\._src\.(core|shard_map)": {
+        "_internal.workarounds.nested_maps",
+        "_internal.workarounds.uneven_types",
+    },
     r"(jax\._src|jaxlib).*": {
         "_internal.jaxprs.forms",
         "_internal.workarounds.late_devices",
         "_internal.workarounds.loaded_programs",
-        "_internal.workarounds.nested_maps",
         "_internal.workarounds.numpy_constants",
-        "_internal.workarounds.uneven_types",
         "experiments.runs._training.untyped",
         "processes.coordinator",
         "elastic._compile_cache",

@@ -64,8 +64,8 @@ def interrupt(name: str, stop: int) -> None:
         shutil.rmtree(summary.parent / "checkpoints" / str(later))
 
 
-# Runs of 0.11 have a recorded program, which differs on another version of jax.
-@pytest.mark.filterwarnings("ignore:.* is kept although .* jax, jaxlib:UserWarning")
+# Runs of 0.11 have a recorded program, which differs in later versions.
+@pytest.mark.filterwarnings("ignore:.* is kept although .* another version:UserWarning")
 @pytest.mark.release_except(f"batch_norm_gradients-{LAST_RELEASE}")
 @pytest.mark.parametrize("run", SINCE_0_7, indirect=True)
 @pytest.mark.parametrize("name", RUNS | RUNS_SINCE_0_7)

@@ -215,7 +215,7 @@ jax.jit(jax.shard_map(look_up, mesh=mesh, **specs))(jnp.ones((64, 32)), jnp.aran
     assert_ends_well(program, "Check failed: partition_group", prelude=EIGHT_DEVICES)
 
 
-@fault("_internal.workarounds.nested_maps")
+@fault("_internal.workarounds.nested_maps", when=VERSION < (0, 12, 2))
 def test_an_axis_index_is_lowered_on_its_own_mesh_while_another_is_set():
     program = """
 mesh = Mesh(np.reshape(jax.devices(), (2, 2, 2)), ("data", "fsdp", "model"))

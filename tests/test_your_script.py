@@ -269,7 +269,6 @@ def test_the_pages_wrapper_serves_a_step_with_its_state_in_parts():
         assert said.startswith(verdict), said
 
 
-@pytest.mark.release
 def test_with_bfloat16_eight_bits_can_be_equal_and_a_cast_saves_nothing():
     workers = bagua_jax.Workers.on(
         Script("jit", "", "bytegrad()", "optax.sgd(1)").mesh, "data"

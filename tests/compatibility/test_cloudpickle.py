@@ -166,7 +166,6 @@ cloudpickle.dump(take, sys.stdout.buffer)
 """
 
 
-@pytest.mark.release
 def test_a_gradient_function_that_the_last_release_has_stored_runs():
     if subprocess.run(
         ["git", "cat-file", "-e", LAST_RELEASE], cwd=record.HERE

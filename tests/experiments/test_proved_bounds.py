@@ -355,7 +355,6 @@ def test_the_config_of_the_manual_has_four_bounds(tmp_path):
         experiments.compare(runs[:1], metric="gradient_norm_sq", theory=True)
 
 
-@pytest.mark.release
 def test_rounding_raises_a_random_bound_as_soon_as_the_run_has_stopped(train):
     options = {"task": "quadratic", "sharding": "label", "workers": 4, "steps": 400}
     entry = {"name": "diana", "compressor": "qsgd(4)"}

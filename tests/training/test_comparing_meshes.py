@@ -99,12 +99,10 @@ def test_a_fault_that_both_steps_share_is_named(new, start):
     assert re.match(f"{start}: even the compiled plain step is wrong.*0.12.2", said)
 
 
-@pytest.mark.release
 def test_steps_that_xla_leaves_alone_are_equal():
     assert verdict("", "").startswith("equal")
 
 
-@pytest.mark.release
 def test_a_gradient_that_xla_changes_is_not_blamed_on_the_compressor():
     said = verdict("", "permutes gradient, compresses")
     assert re.match("different: .* in both, but .* compiled new step is wrong", said)
@@ -124,7 +122,6 @@ def test_a_difference_that_is_not_xlas_keeps_its_cause(plain, new, cause):
     assert re.match(f"different: .*{cause}", said) and "0.12.2" not in said, said
 
 
-@pytest.mark.release
 def test_a_wrong_plain_step_is_found_next_to_local_training():
     mesh = mesh_of()
     new = bagua_jax.local_training(
@@ -139,7 +136,6 @@ def test_a_wrong_plain_step_is_found_next_to_local_training():
     assert "the compiled plain step is wrong" in said, said
 
 
-@pytest.mark.release
 def test_the_fault_is_found_with_explicit_axes():
     mesh = mesh_of(AxisType.Explicit)
 
@@ -155,7 +151,6 @@ def test_the_fault_is_found_with_explicit_axes():
     assert "the compiled new step is wrong" in said, said
 
 
-@pytest.mark.release
 def test_steps_that_cannot_run_without_shardings_get_the_fault_as_a_second_cause():
     def on_host(step):
         return lambda w, batch: jax.tree.map(np.asarray, step(w, batch))

@@ -181,7 +181,7 @@ CASES = [
 ]
 
 
-@pytest.mark.release
+@pytest.mark.release_except("summed-adamw-2")
 @pytest.mark.parametrize(("kind", "optimizer", "n"), CASES)
 def test_no_dropped_or_changed_leaf_is_equal(kind, optimizer, n):
     edit = edit_of(kind, optimizer, n)
@@ -254,7 +254,6 @@ def test_our_wrappers_may_replace_those_of_optax_and_their_counters(wrapper):
     assert said.startswith("equal"), said
 
 
-@pytest.mark.release
 def test_counts_of_a_workers_own_rows_are_not_blamed():
     @jax.jit
     def plain(state, x):
@@ -272,7 +271,6 @@ def test_counts_of_a_workers_own_rows_are_not_blamed():
     )
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("key", [jax.random.key, jax.random.PRNGKey])
 def test_each_worker_may_carry_its_own_key_for_its_own_noise(key):
     def make(take, own, tx):
@@ -349,13 +347,11 @@ def test_the_factor_of_a_summed_gradient_explains_only_its_own_effects(case):
     assert ("the gradients are wrong" in said) == case.startswith("lost decay")
 
 
-@pytest.mark.release
 def test_the_factor_is_also_named_next_to_clipping_and_a_compressor():
     said = Edit("summed", clipped(4.0)).verdict(algorithm=bytegrad(axis_name="data"))
     assert re.match("different: .* by bytegrad.* 4 times the mean", said), said
 
 
-@pytest.mark.release
 def test_a_loss_with_its_own_pmean_has_no_factor_that_would_excuse_the_moments():
     def averaged(params, x):
         loss, means = loss_fn(params, x)

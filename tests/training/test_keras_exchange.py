@@ -136,7 +136,6 @@ def test_rows_of_a_last_batch_that_the_workers_cannot_share_are_left_out(
     np.testing.assert_allclose(logs.history["loss"], np.mean(losses), rtol=1e-5)
 
 
-@pytest.mark.release
 def test_a_batch_is_judged_by_the_rows_that_the_loss_gets(keras):
     class TwoViews(keras.Sequential):
         def train_step(self, state, data):

@@ -120,7 +120,6 @@ def test_a_weight_that_no_value_of_a_flag_trains_is_named_once():
     assert [x.filename for x in seen] == [__file__]
 
 
-@pytest.mark.release
 def test_an_array_that_nothing_reads_is_named_only_if_it_is_large():
     for size, right in (32, []), (64, ["frozen weights ['spare']"]):
         train_step = lambda s, x: s | {"w": s["w"] - x.mean(0)}  # noqa: E731
@@ -206,7 +205,6 @@ def test_only_an_algorithm_that_does_more_than_average_causes_the_warning(name):
     assert found == ["moving averages ['a']"] * spoils
 
 
-@pytest.mark.release
 def test_an_algorithm_with_side_effects_is_not_run_for_the_warning():
     calls = []
 
@@ -240,7 +238,6 @@ def floats(state):
     return [x for x in jax.tree.leaves(state) if x.dtype == jnp.float32]
 
 
-@pytest.mark.release
 def test_an_optimizers_moments_are_named():
     (found,) = said(*optax_step(ADAM), floats)
     assert found.startswith("moving averages ['opt'][0].mu['base']")
@@ -283,7 +280,6 @@ def test_arrays_that_the_model_is_made_of_are_no_averages(name):
         assert said(train_step, state, params) == []
 
 
-@pytest.mark.release
 def test_the_manuals_line_for_nnx_is_right_with_lora_and_an_ema():
     nnx = pytest.importorskip("flax.nnx")
     if not hasattr(nnx, "EMA"):

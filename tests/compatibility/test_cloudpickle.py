@@ -25,8 +25,9 @@ from releases import LAST_RELEASE
 import bagua_jax
 from bagua_jax import algorithms, compressors, primitives
 from bagua_jax._internal import renamed
-from bagua_jax.experiments import config, studies
+from bagua_jax.experiments import config, studies, tasks
 from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.tasks import _curvature
 
 
 def copied(thing):
@@ -157,6 +158,16 @@ def test_transforms_that_a_release_has_stored_load_and_trace(release):
     assert len(stored) > 50 and not failures
 
 
+def stored_by_the_last_release(program):
+    exists = ["git", "cat-file", "-e", LAST_RELEASE]
+    if subprocess.run(exists, cwd=record.HERE).returncode:
+        pytest.skip("needs the history of the repository")
+    with record.checked_out(LAST_RELEASE) as checkout:
+        command = [sys.executable, "-c", program]
+        env = record.importing(checkout)
+        return pickle.loads(subprocess.check_output(command, cwd=checkout, env=env))
+
+
 STORE_GRADIENT = """
 import sys
 import cloudpickle, bagua_jax
@@ -167,14 +178,24 @@ cloudpickle.dump(take, sys.stdout.buffer)
 
 
 def test_a_gradient_function_that_the_last_release_has_stored_runs():
-    if subprocess.run(
-        ["git", "cat-file", "-e", LAST_RELEASE], cwd=record.HERE
-    ).returncode:
-        pytest.skip("needs the history of the repository")
-    with record.checked_out(LAST_RELEASE) as checkout:
-        command = [sys.executable, "-c", STORE_GRADIENT]
-        env = record.importing(checkout)
-        take = pickle.loads(subprocess.check_output(command, cwd=checkout, env=env))
+    take = stored_by_the_last_release(STORE_GRADIENT)
     with warnings.catch_warnings(action="ignore", category=UserWarning):  # of bytes
         found = take(jnp.ones((64, 8)), jnp.ones((4, 64)))
     np.testing.assert_array_equal(found, np.full((64, 8), 4.0))
+
+
+STORE_TASKS = """
+import sys
+import cloudpickle
+from bagua_jax.experiments import tasks
+cloudpickle.dump([tasks.quadratic(), tasks.logistic()], sys.stdout.buffer)
+"""
+
+
+def test_tasks_that_the_last_release_has_stored_keep_their_constants():
+    made = [tasks.quadratic(), tasks.logistic()]
+    for old, new in zip(stored_by_the_last_release(STORE_TASKS), made, strict=True):
+        found, wanted = _curvature.of(old), _curvature.of(new)
+        train = new.data(0, 2).train
+        assert found.largest(train) == pytest.approx(wanted.largest(train))
+        assert found.smallest(train) == pytest.approx(wanted.smallest(train))

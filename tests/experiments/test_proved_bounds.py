@@ -17,6 +17,7 @@ from bagua_jax.entries import algorithm
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config import ConfigError
 from bagua_jax.experiments.runs import _as_trained, _proved
+from bagua_jax.experiments.tasks import _curvature
 from bagua_jax.theory._bounds import proof
 
 pytestmark = pytest.mark.filterwarnings(
@@ -226,6 +227,12 @@ def with_other_evaluate():
     return task._replace(evaluate=lambda x, test: {"excess_loss": 1 + x.sum() ** 2})
 
 
+def as_in_an_old_pickle():
+    task = tasks.quadratic()
+    _curvature.declare(task.loss, _curvature.Curvature(*_curvature.of(task)[:2]))
+    return task
+
+
 def smooth(x, batch):
     return jnp.sqrt(1 + loss(x, batch))
 
@@ -243,6 +250,7 @@ REFUSED = {
     },
     "no L_max and mu. Use libsvm": {"task": "digits", "workers": 2, "steps": 1},
     "another evaluate": {"task": with_other_evaluate, "workers": 2},
+    "pickle.*Make the task again": {"task": as_in_an_old_pickle, "workers": 2},
     "weight decay": {"optimizer": {"learning_rate": 0.1, "weight_decay": 1e-4}},
     "not linear.*must be sgd": {"optimizer": {"name": "adam", "learning_rate": 0.1}},
     "schedule-free": {

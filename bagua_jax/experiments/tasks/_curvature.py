@@ -13,6 +13,8 @@ _MAX_GRAM_SIZE = 500  # larger eigenvalue problems are solved iteratively
 class Curvature(NamedTuple):
     """Bounds on the eigenvalues of the Hessian of a loss.
 
+    The last three are for proofs. A pickle of 0.15.0 or earlier lacks them.
+
     Attributes:
         largest: the smoothness, given any batch.
         smallest: the strong convexity, given all samples; ``None`` if not convex.
@@ -23,9 +25,9 @@ class Curvature(NamedTuple):
 
     largest: Callable[[Any], float]
     smallest: Callable[[Any], float] | None
-    of_worker: Callable[[Any], float]
-    evaluate: Callable[..., Any]
-    of_gap: Callable[[Any], float]
+    of_worker: Callable[[Any], float] | None = None
+    evaluate: Callable[..., Any] | None = None
+    of_gap: Callable[[Any], float] | None = None
 
 
 def declare(loss: Callable[..., Any], curvature: Curvature) -> None:

@@ -85,6 +85,11 @@ def require_covered(task: Task, batches: Feed) -> None:
         )
     elif curvature.smallest is None:
         raise ValueError("its loss is not convex. Use nonconvex=0")
+    elif curvature.evaluate is None:
+        raise ValueError(
+            "its task is from a pickle of an earlier version, which lacks constants "
+            "that a proof needs. Make the task again"
+        )
     elif task.evaluate is not curvature.evaluate or task.weight:
         raise ValueError(
             "its task has another evaluate or weight than the one that its constants "
@@ -187,7 +192,7 @@ def _constants(task: Task, batches: Feed, test: Any) -> tuple[float, float, floa
         margin = 1e-6 if problem._full.is_single else margin
     else:
         curvature = _curvature.of(task)
-        assert curvature is not None
+        assert curvature and curvature.of_worker and curvature.of_gap
         shards = (_wide(batches.take(own)) for own in batches.members)
         smallest, largest = np.transpose(
             [(curvature.of_worker(each), curvature.largest(each)) for each in shards]

@@ -323,7 +323,7 @@ def test_the_gpu_benchmark_runs_on_a_cpu(gpu, capsys):
         gpu.show(name, parts, console)
     gpu.show("updates", {"updates": cut}, console)
     said = console.export_text()
-    assert "16 of 16 checks passed" in said and "Below 70% of it" in said
+    assert "17 of 17 checks passed" in said and "Below 70% of it" in said
     assert "hybrid, 8 bits" in said
     assert "updates ended early: not ready" in said
 

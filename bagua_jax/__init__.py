@@ -15,7 +15,6 @@ commands for experiments.
 """
 
 import importlib
-import sys
 
 from bagua_jax._version import __version__ as __version__
 
@@ -155,34 +154,15 @@ _MODULE_OF = {
 }
 
 
-_FINDER_MODULES = (f"{__name__}._internal", f"{__name__}._internal.renamed")
-
-
-class _OldNameFinder:
-    """Lets :mod:`bagua_jax._internal.renamed` find modules by their old names."""
-
-    @staticmethod
-    def find_spec(name: str, path: "Any" = None, target: "Any" = None) -> "Any":
-        if not name.startswith(f"{__name__}.") or name in _FINDER_MODULES:
-            return None
-        renamed = importlib.import_module(_FINDER_MODULES[1])
-        return renamed.find_spec(name, path, target)
-
-
-# Insert this finder first, so that it runs before Python looks for files.
-sys.meta_path.insert(0, _OldNameFinder)
-
-
 def __getattr__(name: str) -> "Any":
     """Import names lazily, so that ``--help`` does not have to import jax."""
-    if name not in __all__ and name not in _MODULE_OF:
-        return importlib.import_module(_FINDER_MODULES[1]).submodule(__name__, name)
-    module = importlib.import_module(f"{__name__}.{_MODULE_OF.get(name, name)}")
-    return getattr(module, name) if name in _MODULE_OF else module
+    if name not in _MODULE_OF:
+        submodules = importlib.import_module(f"{__name__}._internal.submodules")
+        return submodules.load(__name__, name)
+    return getattr(importlib.import_module(f"{__name__}.{_MODULE_OF[name]}"), name)
 
 
 def __dir__() -> list[str]:
     """List the public names, for tab completion and ``help``."""
-    # These stay out of `__all__`, so that `import *` binds the names it always has.
     others = "aggregators", "entries", "experiments", "saving", "unreplicate"
     return sorted(["__version__", *__all__, *others])

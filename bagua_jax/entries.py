@@ -1,7 +1,6 @@
 """The registry of algorithms: the decorator ``@algorithm(...)`` adds a function."""
 
 import dataclasses
-import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple, TypeVar, cast, get_args
 
@@ -174,8 +173,6 @@ class Entry(NamedTuple):
         factory: takes the keyword ``axis_name`` and returns an optax transform.
         placement: place of the transform in a chain.
         family: how workers communicate.
-        invariant, oracle, examples, contracts: deprecated; kept for programs written
-            for earlier versions.
         late: a function that takes a mapping with all arguments of the factory, and
             returns how long an exchange may take. It returns ``None`` if the result is
             needed in the same step.
@@ -187,10 +184,6 @@ class Entry(NamedTuple):
     factory: Callable[..., optax.GradientTransformationExtraArgs]
     placement: Placement
     family: Family = "mean"
-    invariant: str = ""
-    oracle: str = ""
-    examples: tuple[Example, ...] = (Example(),)
-    contracts: tuple[Contract, ...] = (Contract(),)
     late: Callable[[Mapping[str, Any]], Late | None] = _by_staleness
     by_leaf: bool = False
 
@@ -222,16 +215,6 @@ class Entry(NamedTuple):
     def summary(self) -> str:
         """The first line of the factory's docstring."""
         return (self.factory.__doc__ or "").strip().partition("\n")[0]
-
-
-class _LibraryEntry(Entry):
-    """An algorithm of this library, with the fields that earlier versions filled."""
-
-    def __getattribute__(self, name: str) -> Any:
-        if name in ("invariant", "oracle", "examples", "contracts"):
-            find = getattr(sys.modules[__name__], f"Entry.{name}")  # emits a warning
-            return find(self.factory.__name__)
-        return super().__getattribute__(name)
 
 
 REGISTRY: dict[str, Entry] = {}
@@ -353,7 +336,7 @@ def algorithm(
         module, name = factory.__module__, factory.__name__
         if module.startswith("bagua_jax.algorithms."):
             _docstrings.complete(factory, placement)
-            REGISTRY[name] = _LibraryEntry(*entry)
+            REGISTRY[name] = entry
         else:
             REGISTRY[f"{module}:{name}"] = entry
         return factory

@@ -356,10 +356,10 @@ MUTATIONS = {
     ),
     "swapped old names": Mutation(
         "two old names of SlowMo are swapped",
-        "bagua_jax/_internal/renamed.py",
+        "bagua_jax/_internal/old_versions/renamed_arguments.py",
         '"slow_momentum": "outer_momentum"',
         '"slow_momentum": "outer_learning_rate"',
-        f"{_ALGORITHMS}/test_renamed.py",
+        f"{_ALGORITHMS}/test_signatures.py",
     ),
     "peers of another model": Mutation(
         "a message with another fingerprint is accepted",

@@ -1,6 +1,5 @@
 """Test ``make`` and CI on machines that lack some tools; nothing is installed."""
 
-import json
 import os
 import re
 import shutil
@@ -11,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from releases import LAST_RELEASE
+from releases import LAST_RELEASE, VERSIONS
 
 pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
@@ -126,10 +125,9 @@ def test_every_test_and_example_is_in_one_part_that_the_workflow_runs():
 
 
 def test_the_last_release_is_the_newest_recorded_one():
-    versions = {
-        x.parent.name: [*map(int, json.loads(x.read_bytes())["version"].split("."))]
-        for x in ROOT.glob("tests/compatibility/*/names.json")
-    }
+    recorded = ROOT.glob("tests/compatibility/*/runs.tar.xz")
+    assert {x.parent.name for x in recorded} == VERSIONS.keys()
+    versions = {k: [*map(int, x.split("."))] for k, x in VERSIONS.items()}
     assert max(versions, key=versions.get) == LAST_RELEASE
 
 

@@ -182,7 +182,6 @@ def test_imports_point_down_in_the_drawing_of_the_structure():
 FLOORS = (
     ("__main__",),
     ("cli",),
-    ("_former",),
     ("_commands",),
     ("studies",),
     ("_estimates",),
@@ -603,7 +602,8 @@ def test_public_names_exist_and_are_documented(name: str):
         return
     if not hasattr(module, "__all__"):
         kinds = (ast.FunctionDef, ast.ClassDef, ast.Assign, ast.AnnAssign)
-        assert not any(isinstance(node, kinds) for node in tree.body), "no __all__"
+        own = [node for node in tree.body if isinstance(node, kinds)]
+        assert all(getattr(x, "name", "") == "__getattr__" for x in own), "no __all__"
         return
     assert len(set(module.__all__)) == len(module.__all__)
     for public in module.__all__:

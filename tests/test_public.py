@@ -10,7 +10,6 @@ import pytest
 pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
 ROOT = Path(__file__).parents[1]
-LIST = Path(__file__).with_name("public_modules.txt")
 FOR_DEVELOPERS = "CONTRIBUTING.md", "MAINTAINING.md"
 PAGES = [
     *(ROOT / name for name in ("README.md", "SECURITY.md", *FOR_DEVELOPERS)),
@@ -22,20 +21,6 @@ PAGES = [
 DOTTED = re.compile(r'(?<![\w./"-])bagua_jax(?:\.[A-Za-z_]\w*)+')  # not loggers' names
 
 
-def test_the_public_modules_are_a_fixed_list():
-    found = set()
-    for path in (ROOT / "bagua_jax").rglob("*.py"):
-        parts = path.relative_to(ROOT).with_suffix("").parts
-        name = ".".join(parts).removesuffix(".__init__")
-        found |= {name} if "._" not in name else set()
-    listed = set(LIST.read_text("utf-8").split())
-    assert not found - listed, (
-        "A public module is promised for ever. Begin its name with an underscore, or, "
-        f"if a page tells users to import it, add it to tests/{LIST.name}."
-    )
-    assert not listed - found, "A public module must not move or disappear."
-
-
 def cited(files) -> list[str]:
     """Return the dotted names of the package in texts."""
     texts = (path.read_text("utf-8") for path in files)
@@ -43,9 +28,8 @@ def cited(files) -> list[str]:
 
 
 LOOK_UP = """
-import pkgutil, sys, warnings
+import pkgutil, sys
 import bagua_jax
-from bagua_jax._internal.renamed import OldName
 
 def look_up(name):
     if "._" in name or name.endswith("State"):  # a function hides its module's name
@@ -57,17 +41,16 @@ def look_up(name):
         if part not in getattr(thing, "__annotations__", ()):  # a field of a class
             thing = getattr(thing, part)
 
-warnings.simplefilter("error", OldName)
 for name in sys.argv[1:]:
     try:
         look_up(name)
-    except (AttributeError, ImportError, OldName) as error:
+    except (AttributeError, ImportError) as error:
         print(name, repr(error))
 """
 
 
 def unknown(names: list[str]) -> list[str]:
-    """Return the names that fail or warn after only ``import bagua_jax``."""
+    """Return the names that fail after only ``import bagua_jax``."""
     command = [sys.executable, "-c", LOOK_UP, *names]
     ran = subprocess.run(command, capture_output=True, text=True)
     assert ran.returncode == 0, ran.stderr

@@ -140,7 +140,7 @@ def test_ci_has_a_case_of_nine_tenths_of_all_functions(in_ci):
 def test_ci_has_every_oracle_and_every_stored_release(in_ci):
     oracles = {x for x in sets.is_in_ci if "test_equations.py::test_oracle[" in x}
     assert oracles and oracles <= in_ci
-    releases = {x.parent.name for x in ROOT.glob("tests/compatibility/*/names.json")}
+    releases = {x.parent.name for x in ROOT.glob("tests/compatibility/*/runs.tar.xz")}
     assert LAST_RELEASE in releases
     for release in releases:
         assert any("test_stored_runs.py" in x and release in x for x in in_ci), release

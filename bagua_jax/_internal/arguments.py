@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 
 from bagua_jax._internal.local_steps import UnequalSteps
-from bagua_jax._internal.renamed import takes_old_names
 
 __all__ = [
     "read_delays",
@@ -91,7 +90,6 @@ def _is_traced(value: Any) -> bool:
     return core is not None and isinstance(value, core.Tracer)
 
 
-@takes_old_names
 def require_at_least(caller: str, name: str, value: Any, least: int, cure: str) -> None:
     """Raise if an argument is not an integer, or below its minimum."""
     require_integer(caller, name, value, least, math.inf, cure)

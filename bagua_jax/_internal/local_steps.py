@@ -162,8 +162,3 @@ class UnequalSteps:
     __ge__ = _at_least_one(1, True)
     __le__ = __eq__ = _at_least_one(0, False)
     __gt__ = __ne__ = _at_least_one(0, True)
-
-
-def counts_per_round(local_steps: int) -> int:
-    """Return ``client.period``; users' copies of the algorithms of 0.7 import this."""
-    return 1 if isinstance(local_steps, UnequalSteps) else local_steps

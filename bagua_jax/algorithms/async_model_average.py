@@ -8,7 +8,6 @@ import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
 from bagua_jax._internal import checks, precision
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -32,7 +31,6 @@ class AsyncModelAverageState(NamedTuple):
 
 
 @algorithm("weight", "local steps", overlaps=True)
-@takes_old_names
 def async_model_average(
     *,
     axis_name: AxisName,

@@ -8,7 +8,6 @@ import optax
 
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._internal.workarounds.fusion import zeros_after
 from bagua_jax._storage import Storage, warn_of_zeros
@@ -36,7 +35,6 @@ class CocktailSGDState(NamedTuple):
 
 
 @algorithm("weight", overlaps=True)
-@takes_old_names
 def cocktail_sgd(
     compressor: Compressor = chain(topk(0.5), blockwise(8, 128)),  # noqa: B008
     *,

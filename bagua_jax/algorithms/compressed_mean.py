@@ -8,7 +8,6 @@ import optax
 
 from bagua_jax import branches, buckets, resizing
 from bagua_jax._internal import plain_means, traits
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax._storage import warn_of_zeros
 from bagua_jax.aggregators import Aggregator
 from bagua_jax.algorithms import gradients
@@ -43,7 +42,6 @@ class CompressedMeanState(NamedTuple):
 
 
 @algorithm("gradient", sampling=Sampling())
-@takes_old_names
 def compressed_mean(
     compressor: Compressor,
     *,

@@ -8,7 +8,6 @@ import optax
 
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import weights
 from bagua_jax.algorithms.weights._gossip import mix_as_stored
 from bagua_jax.algorithms.weights._transforms import transform_before_updates
@@ -30,7 +29,6 @@ class DecentralizedState(NamedTuple):
     "gossip",
     late=lambda o: Late(o["local_steps"], int(o["combine"] == "before")),
 )
-@takes_old_names
 def decentralized(
     *,
     axis_name: AxisName,

@@ -7,7 +7,6 @@ import optax
 
 from bagua_jax import buckets, resizing
 from bagua_jax._internal import checks
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import algorithm
@@ -34,7 +33,6 @@ class DeepSqueezeState(NamedTuple):
 
 
 @algorithm("weight", "gossip")
-@takes_old_names
 def deep_squeeze(
     compressor: Compressor,
     *,

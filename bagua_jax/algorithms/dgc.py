@@ -8,7 +8,6 @@ import optax
 
 from bagua_jax import buckets, primitives
 from bagua_jax._internal import checks, own_momentum, precision
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import gradients
 from bagua_jax.compressors import topk
@@ -36,7 +35,6 @@ class DGCState(NamedTuple):
 
 
 @algorithm("gradient", check=own_momentum.check)
-@takes_old_names
 def dgc(
     *,
     axis_name: AxisName,

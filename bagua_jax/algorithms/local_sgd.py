@@ -8,7 +8,6 @@ import optax
 
 from bagua_jax import buckets
 from bagua_jax._internal import checks
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import weights
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
@@ -23,7 +22,6 @@ class LocalSGDState(NamedTuple):
 
 
 @algorithm("weight", "local steps", sampling=Sampling())
-@takes_old_names
 def local_sgd(
     *,
     axis_name: AxisName,

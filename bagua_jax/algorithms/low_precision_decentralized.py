@@ -8,7 +8,6 @@ import optax
 
 from bagua_jax import branches, buckets, primitives, resizing, topologies
 from bagua_jax._internal import checks
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import weights
@@ -40,7 +39,6 @@ class LowPrecisionDecentralizedState(NamedTuple):
 
 
 @algorithm("weight", "gossip", _needs_every_state=True)
-@takes_old_names
 def low_precision_decentralized(
     compressor: Compressor = minmax_uint8(),  # noqa: B008  (immutable)
     *,

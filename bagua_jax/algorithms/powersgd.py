@@ -10,7 +10,6 @@ import optax
 
 from bagua_jax import branches, primitives, resizing
 from bagua_jax._internal import checks, precision, traits, warning
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax._internal.workarounds.decompositions import qr
 from bagua_jax._internal.workarounds.fusion import materialize
 from bagua_jax._internal.workarounds.products import (
@@ -67,7 +66,6 @@ class PowerSGDState(NamedTuple):
 
 
 @algorithm("gradient", by_leaf=True, sampling=Sampling(), _needs_every_state=True)
-@takes_old_names
 def powersgd(
     *,
     axis_name: AxisName,

@@ -10,7 +10,6 @@ import optax
 from bagua_jax import buckets
 from bagua_jax._internal import checks, restarts, running_statistics
 from bagua_jax._internal.in_optax import place
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._internal.warning import warn
 from bagua_jax.algorithms import rates, weights
@@ -53,7 +52,6 @@ def _warn_unless_after_sgd(updates: optax.Updates) -> None:
     takes=("learning_rate",),
     check=_check_rate,
 )
-@takes_old_names
 def slowmo(
     learning_rate: optax.ScalarOrSchedule,
     *,

@@ -9,7 +9,6 @@ import numpy as np
 from jax import lax
 
 from bagua_jax._internal.arguments import require_integer
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.compressors._sparse import require_indexable
 from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
 from bagua_jax.compressors.numerics import as_rows, row_shape, saturate, unit_scale
@@ -82,7 +81,6 @@ def split_blocks(x: jax.Array, chunk: int) -> jax.Array:
     return blocks.reshape(count * (height // h) * (width // w), h, w)
 
 
-@takes_old_names
 def join_blocks(blocks: jax.Array, shape: tuple[int, ...], chunk: int) -> jax.Array:
     """Assemble an array of this shape from blocks: invert :func:`split_blocks`."""
     (count, height, width), (h, w) = _shape_3d(shape), block_sides(shape, chunk)

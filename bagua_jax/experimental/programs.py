@@ -19,7 +19,6 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._former import Part
 from bagua_jax._internal.checks import require_at_least
 from bagua_jax._internal.jaxprs import as_traced, called
 from bagua_jax._internal.replication import varying_axes
@@ -199,10 +198,6 @@ class Split:
     def programs(self, *args: Any) -> tuple[Program, ...]:
         """Return the programs that run for these arguments, in order."""
         return self._planner_for(args).plan(jax.tree.leaves(args))[0]
-
-    def parts(self, *args: Any) -> tuple[Part, ...]:
-        """Return :meth:`programs` as ``Part`` tuples, as earlier versions did."""
-        return tuple(Part(*program) for program in self.programs(*args))
 
     def count(self, *args: Any) -> WireCount:
         """Count the bytes that a step with these arguments sends."""

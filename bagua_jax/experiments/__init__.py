@@ -4,6 +4,7 @@ import importlib
 import sys as _sys
 from typing import TYPE_CHECKING, Any
 
+from bagua_jax._internal import submodules as _submodules
 from bagua_jax._internal.system import opened as _opened
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ def __getattr__(name: str) -> Any:
     if name in __all__:
         module = _CALLS.get(name, "runs.finished")
         return getattr(importlib.import_module(f"{__name__}.{module}"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _submodules.load(__name__, name)
 
 
 def __dir__() -> list[str]:

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from bagua_jax._internal.arguments import require, require_within
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.network._nccl import Nccl
 
 __all__ = ["GBIT", "Link", "Network"]
@@ -60,7 +59,6 @@ class _Seconds(dict[str, float]):  # do not rename: pickled networks use this na
         return 0.0
 
 
-@takes_old_names
 @dataclasses.dataclass(frozen=True, eq=False)
 class Network:
     r"""Latencies and bandwidths between devices, and the ports that nodes share.

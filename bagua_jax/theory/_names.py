@@ -10,7 +10,7 @@ import numpy as np
 import optax
 
 from bagua_jax import compressors
-from bagua_jax._internal import baselines, renamed
+from bagua_jax._internal import baselines
 from bagua_jax.compressors.text import from_text
 from bagua_jax.theory import _by_name
 from bagua_jax.theory._derived import Make, NoPredictionError
@@ -73,7 +73,7 @@ def read(
             f"name{cure}. For your own, pass a function make(learning_rate) that "
             "returns its optax transform."
         )
-    options = dict(renamed.translate(name, given))
+    options = dict(given)
     axes = options.pop("axis_name", None)
     if isinstance(axes, tuple | list) and len(axes) > 1:
         raise _wrong(lead, f"axis_name={axes!r} is a hierarchy. Pass one name, or none")

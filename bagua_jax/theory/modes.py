@@ -36,7 +36,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.theory.compression import EXACT, Message
 
 __all__ = [
@@ -723,7 +722,6 @@ def delayed_choco(
     )
 
 
-@takes_old_names
 def deep_squeeze(
     eigenvalues: Any,
     curvature: float,
@@ -810,7 +808,6 @@ def local_sgd(
     return _linearize(period, (1,), n, curvature, learning_rate, steps=local_steps)
 
 
-@takes_old_names
 def async_model_average(
     n: int,
     curvature: float,
@@ -836,7 +833,6 @@ def async_model_average(
     )
 
 
-@takes_old_names
 def slowmo(
     n: int,
     curvature: float,

@@ -10,7 +10,6 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import checks, in_optax, mesh_axes
 from bagua_jax._internal.extra_args import on_parts
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.training._exchange import trees
 from bagua_jax.training._per_worker.slots import Slot
 from bagua_jax.training._shards import groups, states, wrapper
@@ -27,7 +26,6 @@ class ShardedState(NamedTuple):
     whole: Any  # state for the leaves that are replicated over a worker's devices
 
 
-@takes_old_names
 def sharded(
     tx: optax.GradientTransformation,
     specs: Any,

@@ -1,3 +1,3 @@
-"""Do not collect the programs of released versions: other tests run them."""
+"""Do not collect the programs that other tests run."""
 
-collect_ignore_glob = ["*/pages/*", "*/programs/*", "users_code.py", "examples.py"]
+collect_ignore = ["users_code.py", "examples.py"]

@@ -1,10 +1,9 @@
-"""Run the examples and the changed tests of the last release against this code.
+"""Run the examples of the last release against this code.
 
 ``python tests/compatibility/examples.py [OPTIONS OF PYTEST]`` takes that release from
 git, and replaces its package with this one. Its own tests then run its README, manual
 and recipes. The examples of its public docstrings run as doctests. An example may warn,
 and a doctest may print further lines, but each line that it printed must stay.
-Its tests that have since been edited or deleted run as they were released.
 """
 
 import argparse
@@ -21,7 +20,6 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import changed_tests
 import pytest
 import record
 
@@ -137,23 +135,16 @@ def pytest_collection_modifyitems(
 
 
 def main(words: list[str]) -> int:
-    """Run the examples and the changed tests, and return pytest's status."""
+    """Run the examples, and return pytest's status."""
     last = runpy.run_path(str(ROOT / "tests/releases.py"))["LAST_RELEASE"]
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--release", default=last, help="a commit; by default the last")
-    parser.add_argument("--only", choices=["examples", "changed"])
     flags, options = parser.parse_known_args(words)
     with record.checked_out(flags.release) as checkout:
-        chosen = []
-        if flags.only != "examples":
-            chosen += changed_tests.between(checkout, ROOT)
-            print(f"{len(chosen)} tests of {flags.release} have changed.", flush=True)
-        if flags.only != "changed":
-            docstrings = "tests/docstrings"
-            command = [sys.executable, __file__, "--docstrings", checkout / docstrings]
-            subprocess.run(command, env=record.importing(checkout), check=True)
-            chosen += [docstrings, *TESTS]
-        return run_with_this_package(checkout, chosen, options) if chosen else 0
+        docstrings = "tests/docstrings"
+        command = [sys.executable, __file__, "--docstrings", checkout / docstrings]
+        subprocess.run(command, env=record.importing(checkout), check=True)
+        return run_with_this_package(checkout, [docstrings, *TESTS], options)
 
 
 def run_with_this_package(checkout: Path, chosen: list[str], options: list[str]) -> int:
@@ -163,7 +154,7 @@ def run_with_this_package(checkout: Path, chosen: list[str], options: list[str])
     (checkout / ALGORITHMS).write_bytes(names)
     shutil.rmtree(checkout / record.PACKAGE)
     shutil.copytree(ROOT / record.PACKAGE, checkout / record.PACKAGE)
-    for name in "changed_tests.py", "examples.py", "record.py":
+    for name in "examples.py", "record.py":
         shutil.copy(record.HERE / name, checkout)
     (checkout / CHOSEN).write_text("\n".join(chosen), "utf-8")
     command = [sys.executable, "-m", "pytest", "-q", "--all", "-W", "default"]

@@ -3,12 +3,7 @@
 ``tests/algorithms/test_contracts.py`` holds the same for every algorithm.
 """
 
-import functools
 import importlib
-import pickle
-import subprocess
-import sys
-import warnings
 
 import cloudpickle
 import jax
@@ -20,27 +15,22 @@ import optax
 import pytest
 from compatibility import record
 from exchanging import DENSE, draw, mesh_of, mse
-from releases import LAST_RELEASE
 
 import bagua_jax
 from bagua_jax import algorithms, compressors, primitives
-from bagua_jax._internal import renamed
-from bagua_jax.experiments import config, studies, tasks
+from bagua_jax.experiments import config, studies
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.tasks import _curvature
 
 
 def copied(thing):
     return cloudpickle.loads(cloudpickle.dumps(thing))
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_modules_are_sent_by_name_also_under_their_old_paths(monkeypatch):
+def test_modules_are_sent_by_name(monkeypatch):
     # Walking the package imports `notebooks`, which hides the function of that name.
     monkeypatch.setattr(studies, "notebooks", studies.notebooks)
     names = [n for n in record.module_names() if not record.SCRIPTS.search(f"{n}.")]
-    old = [f"bagua_jax.{name}" for name in renamed.MODULES if "notebooks" not in name]
-    for module in map(importlib.import_module, [*names, *old]):
+    for module in map(importlib.import_module, names):
         assert copied(module) is module
 
 
@@ -115,87 +105,3 @@ def test_the_transform_of_a_config_is_sent():
     for run in catalog.resolve(config.load("quadratic")):
         tx = catalog.transform(run, "w")
         np.testing.assert_array_equal(updates(copied(tx)), updates(tx))
-
-
-STORE = """
-import pickle, sys
-import cloudpickle, jax, table, bagua_jax
-transforms = {row.algorithm: row.make("w") for row in table.ONE_EACH}
-accumulated = bagua_jax.accumulate(transforms["bytegrad"], 2)
-transforms["wrappers"] = bagua_jax.skip_not_finite(accumulated, "w")
-shards = {"shard_axis": "model", "num_shards": 1}
-transforms["sharded"] = bagua_jax.sharded(accumulated, jax.P("model"), **shards)
-stored = {name: cloudpickle.dumps(tx) for name, tx in transforms.items()}
-pickle.dump(stored, sys.stdout.buffer)
-"""
-
-
-@pytest.mark.parametrize(
-    "release", [pytest.param("bf07944a", marks=pytest.mark.release), LAST_RELEASE]
-)
-def test_transforms_that_a_release_has_stored_load_and_trace(release):
-    """They hold its closures, which name private functions; a TrainState holds them.
-
-    The release comes from git, because such a pickle fits only one version of Python.
-    """
-    if subprocess.run(["git", "cat-file", "-e", release], cwd=record.HERE).returncode:
-        pytest.skip("needs the history of the repository")
-    with record.checked_out(release) as checkout:
-        env = record.importing(checkout, checkout / "tests")
-        command = [sys.executable, "-c", STORE]
-        stored = pickle.loads(subprocess.check_output(command, cwd=checkout, env=env))
-
-    def step(tx, x):
-        return tx.update(x, tx.init(x), x, gradient_fn=abs, full_gradient_fn=abs)
-
-    failures = {}
-    for name, data in stored.items():
-        try:
-            on_worker = functools.partial(step, pickle.loads(data))
-            jax.eval_shape(jax.vmap(on_worker, axis_name="w"), np.ones((8, 5)))
-        except Exception as error:
-            failures[repr(error)] = name
-    assert len(stored) > 50 and not failures
-
-
-def stored_by_the_last_release(program):
-    exists = ["git", "cat-file", "-e", LAST_RELEASE]
-    if subprocess.run(exists, cwd=record.HERE).returncode:
-        pytest.skip("needs the history of the repository")
-    with record.checked_out(LAST_RELEASE) as checkout:
-        command = [sys.executable, "-c", program]
-        env = record.importing(checkout)
-        return pickle.loads(subprocess.check_output(command, cwd=checkout, env=env))
-
-
-STORE_GRADIENT = """
-import sys
-import cloudpickle, bagua_jax
-workers, codec = bagua_jax.Workers.simulate(2), bagua_jax.compressors.topk(1.0)
-take = bagua_jax.grad(lambda w, x: (x @ w).sum(), workers, exchange=codec)
-cloudpickle.dump(take, sys.stdout.buffer)
-"""
-
-
-def test_a_gradient_function_that_the_last_release_has_stored_runs():
-    take = stored_by_the_last_release(STORE_GRADIENT)
-    with warnings.catch_warnings(action="ignore", category=UserWarning):  # of bytes
-        found = take(jnp.ones((64, 8)), jnp.ones((4, 64)))
-    np.testing.assert_array_equal(found, np.full((64, 8), 4.0))
-
-
-STORE_TASKS = """
-import sys
-import cloudpickle
-from bagua_jax.experiments import tasks
-cloudpickle.dump([tasks.quadratic(), tasks.logistic()], sys.stdout.buffer)
-"""
-
-
-def test_tasks_that_the_last_release_has_stored_keep_their_constants():
-    made = [tasks.quadratic(), tasks.logistic()]
-    for old, new in zip(stored_by_the_last_release(STORE_TASKS), made, strict=True):
-        found, wanted = _curvature.of(old), _curvature.of(new)
-        train = new.data(0, 2).train
-        assert found.largest(train) == pytest.approx(wanted.largest(train))
-        assert found.smallest(train) == pytest.approx(wanted.smallest(train))

@@ -33,7 +33,6 @@ VERSIONS = sorted(path.parent.name for path in HERE.glob(f"*/{stored_runs.ARCHIV
 pytestmark = [
     pytest.mark.usefixtures("without_figures"),
     pytest.mark.filterwarnings("ignore:.*an earlier version wrote these runs"),
-    pytest.mark.filterwarnings("ignore:.*the old name still works"),
     pytest.mark.filterwarnings("ignore:.*began runs with local steps"),
 ]
 
@@ -80,7 +79,6 @@ def texts(folder: Path) -> dict[Path, bytes]:
 
 def test_there_are_runs_of_every_released_version():
     assert VERSIONS == sorted(releases.FORMATS)
-    assert VERSIONS == sorted(path.parent.name for path in HERE.glob("*/names.json"))
 
 
 @every_release

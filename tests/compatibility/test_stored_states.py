@@ -43,7 +43,6 @@ def loop_of(name: str, version: str = "2ad59cb") -> checks.Training:
 
 
 @pytest.mark.release_except("88d66c4")
-@pytest.mark.filterwarnings("ignore::bagua_jax._internal.renamed.OldName")
 @pytest.mark.parametrize("version", STORED)
 def test_upgrade_keeps_the_values_of_states_whose_layout_is_unchanged(version):
     for name, run in STORED[version].items():

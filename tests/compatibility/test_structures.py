@@ -7,28 +7,22 @@ one more field since 0.8, which is left out for earlier releases.
 
 import ast
 import functools
-import json
 import re
 from pathlib import Path
 
 import optax
 import pytest
+import releases
 from compatibility import states, structures
 
 from bagua_jax import __version__, saving
 from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.algorithms import REGISTRY
 
-pytestmark = [
-    pytest.mark.quick,
-    pytest.mark.filterwarnings("ignore::bagua_jax._internal.renamed.OldName"),
-]
+pytestmark = pytest.mark.quick
 
 FOLDER = Path(__file__).parent
-VERSIONS = {
-    file.parent.name: json.loads(file.read_text("utf-8"))["version"]
-    for file in FOLDER.glob("*/names.json")
-} | {"new": __version__}
+VERSIONS = releases.VERSIONS | {"new": __version__}
 RECORDS = {x: structures.read(FOLDER / x / structures.FILE) for x in VERSIONS}
 
 OTHER_STATES = {"0.1.0": states.CHANGED}

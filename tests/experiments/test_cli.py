@@ -42,18 +42,6 @@ def bagua_jax(*argv: str, cwd, **env: str) -> subprocess.CompletedProcess:
     return python("-m", "bagua_jax.experiments", *argv, cwd=cwd, **env)
 
 
-# --- old names ---
-
-
-@pytest.mark.parametrize("words", [("--fruitless", "x"), ("--fruitless=x",)])
-def test_an_old_flag_works_and_warns_with_the_new_name(lab, words):
-    status, _, complaint = lab.main("launch", "-n", "2", *words, "--", "run", "demo")
-    assert status == 2 and "--give-up-after" in complaint.replace("\n", " ")
-    assert (
-        "--fruitless is called --give-up-after; the old name still works" in complaint
-    )
-
-
 # --- help and lists ---
 
 

@@ -26,7 +26,6 @@ OTHERS = {
     "runs/_files/corrections.py": "finds the faults of earlier versions",
     "studies/frontier.py": "times its own, scaled messages",
     "studies/loss_table.py": "has records of its own",
-    "_catalog/_former.py": "the survey has records of its own",
     "_catalog/survey.py": "the same",
     "_catalog/lists.py": "the same",
 }

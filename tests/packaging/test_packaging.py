@@ -31,7 +31,7 @@ pytestmark = pytest.mark.quick
 ROOT = Path(__file__).parents[2]
 FILES = ("pyproject.toml", "README.md", "LICENSE")
 SHIPPED = (".py", ".yaml", ".json", ".html", ".mplstyle", ".typed")
-SHIPPED += (".pyi", ".csv", ".gz", ".npz", ".LICENSE")
+SHIPPED += (".csv", ".gz", ".npz", ".LICENSE")
 
 
 ENV = {k: v for k, v in os.environ.items() if k not in ("PYTHONPATH", "PYTHONHOME")}

@@ -2,7 +2,7 @@
 
 :mod:`.place` warns of a wrong place in a chain, :mod:`.effects` finds out what the
 other transforms do, and :mod:`.purity` which of them it may trace. :mod:`.templates`
-serves ``optax.tree.map_params``, and :mod:`.injection` ``optax.inject_hyperparams``.
+serves ``optax.tree.map_params``.
 :mod:`.per_worker` types an optimizer before an exchange of models, and
 :mod:`.taking_back` finds out whether it undoes that exchange.
 """
@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax._internal import mesh_axes, one_copy, plain_means, traits
-from bagua_jax._internal.in_optax import injection, place, templates
+from bagua_jax._internal.in_optax import place, templates
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.workarounds import flax_keys
 
@@ -60,7 +60,6 @@ def fitted(
         getattr(new, "__dict__", {}).update(getattr(tx, "__dict__", {}))
         return traits.declare(new, traits.of(tx))
 
-    injection.hide_added_defaults(make)
     return make
 
 

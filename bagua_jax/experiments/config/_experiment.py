@@ -3,7 +3,7 @@
 import copy
 import dataclasses
 import functools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
@@ -11,7 +11,6 @@ from typing import Annotated, Any
 from tyro.conf import Suppress
 from tyro.constructors import PrimitiveConstructorSpec
 
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.experiments.config import _arguments
 from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._fields import (
@@ -39,7 +38,6 @@ LENGTHS = "steps", "epochs", "rounds", "seconds"
 """The fields that can give the length of a run."""
 
 
-@takes_old_names
 @dataclass(frozen=True)
 class ExperimentConfig(Conditions):
     """An experiment: a task, its workers, and the algorithms to compare.
@@ -109,29 +107,6 @@ class ExperimentConfig(Conditions):
 def lengths(config: Conditions) -> list[str]:
     """Return those of :data:`LENGTHS` that the user has set."""
     return [x for x in LENGTHS if not isinstance(getattr(config, x), Default | None)]
-
-
-_OLD_ARGUMENT_ORDER = (
-    "experiment task algorithms workers where sharding steps batch_size seed "
-    "eval_every checkpoint_every check_replicas_every on_nan keep_checkpoints output "
-    "optimizer claims"
-).split()
-
-
-def _accept_old_argument_order(init: Callable[..., None]) -> Callable[..., None]:
-    """Accept positional arguments as in version 2ad59cb: ``algorithms`` is third."""
-
-    @functools.wraps(init)
-    def call(self, *args, **kwargs):
-        if len(args) > 2 and isinstance(args[2], list | tuple):
-            kwargs |= dict(zip(_OLD_ARGUMENT_ORDER, args, strict=False))
-            args = ()
-        init(self, *args, **kwargs)
-
-    return call
-
-
-ExperimentConfig.__init__ = _accept_old_argument_order(ExperimentConfig.__init__)
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,6 @@ from typing import Annotated, Any, cast
 from tyro.conf import Suppress
 from tyro.constructors import PrimitiveConstructorSpec
 
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.experiments.config import _waiting
 from bagua_jax.experiments.config._fields import (
     MAX_FLOAT,
@@ -37,7 +36,6 @@ Rate = float | str | Mapping[str, Any]
 """A number, or a schedule such as ``cosine(0.1, warmup_steps=100)``."""
 
 
-@takes_old_names
 @dataclass(frozen=True)
 class OptimizerConfig:
     """An optimizer. Fields that are None use the default of optax.

@@ -5,7 +5,7 @@ import inspect
 from typing import Any
 
 from bagua_jax import compressors
-from bagua_jax._internal import renamed
+from bagua_jax._internal.old_versions import renamed_arguments
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Late
 from bagua_jax.experiments.config import (
@@ -44,10 +44,7 @@ def resolve_algorithm(
             "learning_rate and others as its arguments."
         )
     known = parameters(algorithm.name)
-    try:
-        given = renamed.translate(algorithm.name, algorithm.arguments)
-    except TypeError as error:  # an argument is given by its old and its new name
-        raise ConfigError(f"{where}: {error}") from None
+    given = renamed_arguments.translate(algorithm.name, algorithm.arguments)
     wait = _waiting.write(algorithm._wait)
     if "wait" in given and "wait" not in known:
         given = dict(given)

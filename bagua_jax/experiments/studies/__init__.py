@@ -27,6 +27,7 @@ from unittest import mock
 
 import numpy as np
 
+from bagua_jax._internal import submodules
 from bagua_jax.experiments._reports.drawing.figures import STYLE as STYLE
 from bagua_jax.experiments.runs._processes.machine import processor
 from bagua_jax.experiments.studies import _ipynb
@@ -579,3 +580,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if failed:
         print(f"{len(failed)} failed: {', '.join(failed)}", file=sys.stderr)
     return 1 if failed else 0
+
+
+def __getattr__(name: str) -> object:
+    return submodules.load(__name__, name)

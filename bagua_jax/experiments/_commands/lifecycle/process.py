@@ -6,7 +6,6 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 
-from bagua_jax._internal import renamed
 from bagua_jax.experiments.config import _caches, _code, _keywords
 from bagua_jax.experiments.config.messages import ConfigError
 
@@ -44,7 +43,7 @@ def borrowed(show: Callable[..., None], words: Sequence[str] = ()) -> Iterator[N
     with (
         _ONE_AT_A_TIME,
         _caches.for_a_command(),
-        warnings.catch_warnings(action="default", category=renamed.OldName),
+        warnings.catch_warnings(),
         _code.command(words),
     ):
         warnings.showwarning = show_once

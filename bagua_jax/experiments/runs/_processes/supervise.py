@@ -24,7 +24,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax._internal.system import local_folders, stopping
 from bagua_jax._internal.system.children import (
     CRASHED,
@@ -120,7 +119,6 @@ def beating(listener: Callable[[int | None], None]) -> Iterator[None]:
 # --- the supervisor ---
 
 
-@takes_old_names
 @dataclass(frozen=True)
 class Policy:
     """When to restart processes that die or hang.

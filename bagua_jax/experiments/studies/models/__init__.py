@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from bagua_jax._internal import submodules as _submodules
+
 if TYPE_CHECKING:
     import jax
     from flax import linen as nn
@@ -150,3 +152,7 @@ def flops(workload: Workload) -> float:
     lowered = jax.jit(jax.grad(loss)).lower(params, *_input_shapes(workload, 1))
     cost = lowered.cost_analysis() or {}
     return float(cost["flops"])
+
+
+def __getattr__(name: str) -> object:
+    return _submodules.load(__name__, name)

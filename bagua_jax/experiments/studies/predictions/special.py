@@ -11,7 +11,6 @@ import numpy as np
 import optax
 
 from bagua_jax import algorithms, compressors, theory, topologies
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.experiments.studies.measure import AXIS, average, simulate, with_sgd
 from bagua_jax.experiments.studies.predictions.channels import additive, bernoulli
 from bagua_jax.experiments.studies.predictions.mean_square import choco_gossip
@@ -654,7 +653,6 @@ def sparta_energy():
     return lambda: [0.75**t for t in times], measure
 
 
-@takes_old_names
 def slowmo(outer_learning_rate):
     tx = algorithms.slowmo(
         axis_name=AXIS,

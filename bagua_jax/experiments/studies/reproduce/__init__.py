@@ -5,3 +5,9 @@ module ``model`` has the equations, ``tables`` defines the four comparisons, and
 ``page`` writes the documentation.
 ``what_if`` makes the same predictions for every algorithm on current hardware.
 """
+
+from bagua_jax._internal import submodules as _submodules
+
+
+def __getattr__(name: str) -> object:
+    return _submodules.load(__name__, name)

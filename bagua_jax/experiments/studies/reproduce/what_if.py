@@ -15,7 +15,6 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.entries import Family, Late
 from bagua_jax.experiments._estimates import baseline
@@ -140,7 +139,6 @@ def compute(machine: Machine) -> float:
     return BATCH * flops / (UTILISATION * machine.peak)
 
 
-@takes_old_names
 def communication(
     sent: Mapping[str, float], machine: Machine, fabric: Fabric
 ) -> tuple[Cost, Cost]:
@@ -165,7 +163,6 @@ def communication(
     )
 
 
-@takes_old_names
 def seconds(
     sent: Mapping[str, float],
     machine: Machine,

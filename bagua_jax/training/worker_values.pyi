@@ -1,2 +1,0 @@
-# An old path, for editors. Generated; do not edit.
-from bagua_jax.training._global_batch.tangents import *

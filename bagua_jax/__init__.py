@@ -4,7 +4,7 @@ Each function in ``bagua_jax.algorithms`` is an optax transform that lets worker
 communicate less. To use one in a jitted step over sharded arrays::
 
     workers = bagua_jax.Workers.on(mesh, "data")  # the mesh axis of the batch
-    exchange = bagua_jax.algorithms.bytegrad(axis_name="data", block=128)
+    exchange = bagua_jax.algorithms.bytegrad(axis_name="data")
     grad_fn = bagua_jax.value_and_grad(loss_fn, workers, exchange=exchange)
     loss, grads = grad_fn(params, batch)
 

@@ -26,7 +26,7 @@ from bagua_jax.primitives import _moves
 __all__ = ["all_to_all", "ppermute"]
 __dir__ = __all__.copy  # tab completion shows public names only
 
-_EIGHT_BITS = blockwise(8, 128, keep_zero=True)
+_EIGHT_BITS = blockwise(8, 128)
 _LARGE = 4096  # elements of an array whose lost saving is worth a warning
 
 
@@ -49,7 +49,7 @@ def ppermute(
         perm: pairs (source, target) of indices on that axis. If every device sends to
             itself, nothing travels, and the result is what a receiver would decode.
         compressor: one without a state; by default
-            ``blockwise(8, 128, keep_zero=True)``.
+            ``blockwise(8, 128)``.
         backward: the compressor of the gradient; by default ``compressor``.
         key: for compressors that draw random numbers. Pass a new one to each call; it
             may be the same on all devices.
@@ -222,7 +222,7 @@ def _if_smaller(
     if jax.tree.leaves(jax.eval_shape(compressor.init, long)):
         raise ValueError(
             f"{caller}: the compressor must have no state, because each call sends "
-            f"other samples; got {name}. Use blockwise(8, 128, keep_zero=True)."
+            f"other samples; got {name}. Use blockwise(8, 128)."
         )
 
     def saves(like: jax.ShapeDtypeStruct) -> bool:

@@ -34,12 +34,12 @@ TOKENS = 128
 HEAD = 64
 TURNS = 9
 OPTIMIZER = optax.adamw(5e-5)
-BLOCKS = compressors.blockwise(8, 128, keep_zero=True)
+BLOCKS = compressors.blockwise(8, 128)
 HALF = compressors.cast("bfloat16")
 ALGORITHMS = {
     "exact mean": algorithms.gradient_allreduce(axis_name="data"),
+    "bytegrad(block=None)": algorithms.bytegrad(axis_name="data", block=None),
     "bytegrad": algorithms.bytegrad(axis_name="data"),
-    "bytegrad(block=128)": algorithms.bytegrad(axis_name="data", block=128),
     "powersgd": algorithms.powersgd(axis_name="data", rank=4),
     "bfloat16": algorithms.compressed_mean(
         HALF, axis_name="data", plan="all_gather", error_feedback="none"

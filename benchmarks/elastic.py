@@ -80,7 +80,7 @@ def work(case: str) -> None:
     def train(world):
         workers = bagua_jax.Workers.devices()
         options = {
-            "bytegrad": {"error_feedback": "both"},
+            "bytegrad": {"block": None, "error_feedback": "both"},
             "diloco": {"local_steps": 20},
         }
         exchange = getattr(algorithms, name)(

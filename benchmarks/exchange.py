@@ -39,7 +39,7 @@ from benchmarks import _overhead
 from benchmarks.models import convolutions, decoder
 
 RESULTS = Path(__file__).parent / "results" / "exchange.json"
-CODEC = blockwise(8, 128, keep_zero=True)
+CODEC = blockwise(8, 128)
 
 
 def make_step(take, tx):
@@ -74,7 +74,7 @@ def costs(steps: int = 15) -> list[dict]:
     exchanges = {
         "plain": None,
         "exact mean": gradient_allreduce(axis_name="data"),
-        "bytegrad": bytegrad(axis_name="data"),
+        "bytegrad(block=None)": bytegrad(axis_name="data", block=None),
         "blockwise(8, 128)": CODEC,
     }
     for model in (decoder, convolutions):
@@ -251,7 +251,7 @@ def loss(steps: int = 400, seeds: int = 3) -> list[dict]:
     loss_fn = language_loss(model, gpt.scanned)
     evaluate = jax.jit(loss_fn)
     specs = fsdp_specs(jax.eval_shape(model.init, jax.random.key(0)), 4)
-    four = blockwise(4, 128, keep_zero=True)
+    four = blockwise(4, 128)
     settings = {
         "exact": (None, identity()),
         "8-bit weights, 8-bit gradients": (CODEC, CODEC),

@@ -29,7 +29,7 @@ OPTIONS = {
     "gradient_allreduce": {},
     "one_bit_adam": {"learning_rate": RATE},
     "qadam": {"learning_rate": RATE},
-    "bytegrad": {},
+    "bytegrad": {"block": None},
     "decentralized": {},
     "low_precision_decentralized": {},
     "async_model_average": {"local_steps": 8, "staleness": 4},

@@ -52,8 +52,8 @@ RESULT = HOME / "benchmarks" / "results" / "gpu_traffic.json"
 PAGE = HOME / "benchmarks" / "gpu_kernels.md"
 ROWS = (
     *(survey.label(x) for x in survey.SURVEY if x.algorithm not in SPECIAL_CASES),
+    "compressed_mean(compressor=blockwise(8, keep_zero=false))",
     "compressed_mean(compressor=blockwise(8))",
-    "compressed_mean(compressor=blockwise(8, keep_zero=true))",
     "compressed_mean(compressor=mxfp8)",
 )
 BACKWARD = "backward_pass"  # name scope of the kernels that are not counted

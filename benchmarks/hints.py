@@ -4,7 +4,7 @@
 without it. It prints the ratios of CPU time, compile time and temporary memory; above 1
 the hint gains. Tests hold the hints that make copies round alike, and those of
 ``aggregators``, whose sorts are slow. ``--against PYTHON`` instead compares the time of
-``bytegrad``'s default update with that in an environment with another jax.
+``bytegrad(block=None)`` with that in an environment with another jax.
 """
 
 import argparse
@@ -62,21 +62,22 @@ def mean(make: Callable[..., Any], *args, **options) -> Callable[[], Program]:
     return lambda: update("compressed_mean", compressor=make(*args), **options)
 
 
+FEEDBACK: dict[str, Any] = {"block": None, "error_feedback": "both"}
 HINTS = {
     "averaging:keep_bitcast": mean(C.cast, "bfloat16"),
     "buckets:materialize": of("decentralized", SMALL, True),
-    "buckets:hide_constants": of("bytegrad", SMALL),
-    "buckets:delay_until": of("bytegrad", LARGE * 2),
+    "buckets:hide_constants": of("bytegrad", SMALL, block=None),
+    "buckets:delay_until": of("bytegrad", LARGE * 2, block=None),
     "primitives.gossip:no_fuse": of("low_precision_decentralized", SMALL[:8], True),
-    "primitives.scatter_reduce:materialize": of("bytegrad", error_feedback="both"),
+    "primitives.scatter_reduce:materialize": of("bytegrad", **FEEDBACK),
     "primitives.scatter_reduce:zeros_after": mean(C.sign, plan="ring"),
-    "primitives.shards:zeros_after": of("bytegrad", error_feedback="both"),
+    "primitives.shards:zeros_after": of("bytegrad", **FEEDBACK),
     "primitives.payloads:materialize": mean(
         C.minmax_uint8, plan="all_gather", is_simulated=True
     ),
     "primitives._gathered:zeros_after": mean(C.sign, plan="all_gather"),
     "compressors.blockwise:materialize": of("bytegrad", block=100),
-    "compressors._decoders:materialize": of("bytegrad", block=128),
+    "compressors._decoders:materialize": of("bytegrad"),
     "primitives._gathered:no_fuse": mean(
         C.cast, "bfloat16", plan="all_gather", is_simulated=True
     ),
@@ -135,7 +136,7 @@ def print_default_update() -> None:
     jax.config.update("jax_num_cpu_devices", 2)
     machine.keep_freed_memory()
     workers = Workers.devices(2)
-    tx = algorithms.bytegrad(axis_name=workers.axis_name)
+    tx = algorithms.bytegrad(axis_name=workers.axis_name, block=None)
     draws = np.random.default_rng(0).standard_normal((2, 5_000_000), np.float32)
     grads = workers.spmd(lambda x: x, workers.spec)(draws)
     step = workers.spmd(lambda g: tx.update(g, tx.init(g))[0], workers.spec)

@@ -73,7 +73,7 @@ SIZES = {
 def _exchanges() -> dict[str, tuple[str, Callable[..., Any]]]:
     """Map each name to (position relative to the optimizer, exchange factory)."""
     coded = algorithms.compressed_mean
-    outer = {"local_steps": 30, "compressor": compressors.blockwise(4)}
+    outer = {"local_steps": 30, "compressor": compressors.blockwise(4, keep_zero=False)}
 
     def streaming(**options):
         return algorithms.streaming_diloco(
@@ -97,11 +97,11 @@ def _exchanges() -> dict[str, tuple[str, Callable[..., Any]]]:
         "gradient_allreduce": ("before", algorithms.gradient_allreduce),
         "bytegrad, feedback": (
             "before",
-            lambda **o: algorithms.bytegrad(error_feedback="both", **o),
+            lambda **o: algorithms.bytegrad(block=None, error_feedback="both", **o),
         ),
         "bytegrad, feedback, in the scan": (
             "inside",
-            lambda **o: algorithms.bytegrad(error_feedback="both", **o),
+            lambda **o: algorithms.bytegrad(block=None, error_feedback="both", **o),
         ),
         "signs, feedback": ("before", lambda **o: coded(compressors.sign("l1"), **o)),
         "top 0.1 %": ("before", lambda **o: coded(compressors.topk(0.001), **o)),

@@ -220,7 +220,7 @@ def wrapped_steps(mesh, arrays: int) -> dict[str, tuple]:
     workers = Workers.on(mesh, "data")
     diloco = algorithms.diloco(axis_name="data", local_steps=30)
     local_sgd = algorithms.local_sgd(axis_name="data", local_steps=30)
-    codec = compressors.blockwise(8, 128, keep_zero=True)
+    codec = compressors.blockwise(8, 128)
     chain = optax.chain(algorithms.gradient_allreduce(axis_name="data"), TX)
     plain = make_step(jax.value_and_grad(small_loss))
     exchanging = make_step(

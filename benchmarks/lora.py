@@ -42,8 +42,8 @@ LOCAL_STEPS = 10
 LABELS = {"base": "off", "lora": "on"}
 WAYS = {
     "plain": "plain",
-    "chain": "`bytegrad(block=128)` in a chain",
-    "exchange": "`exchange=blockwise(8, 128, keep_zero=True)`",
+    "chain": "`bytegrad` in a chain",
+    "exchange": "`exchange=blockwise(8, 128)`",
     "diloco": f"`local_training` with `diloco(local_steps={LOCAL_STEPS})`",
 }
 
@@ -86,11 +86,11 @@ def make_step(way: str, config: Tree, mesh: jax.sharding.Mesh) -> tuple[Any, Any
     tx = optax.partition({"on": optax.adamw(RATE), "off": optax.set_to_zero()}, LABELS)
     take = jax.value_and_grad(loss_fn)
     if way == "exchange":
-        codec = blockwise(8, 128, keep_zero=True)
+        codec = blockwise(8, 128)
         take = bagua_jax.value_and_grad(loss_fn, workers, exchange=codec)
     elif way == "chain":
         means: dict[Any, Any] = {
-            "on": bytegrad(axis_name="data", block=128),
+            "on": bytegrad(axis_name="data"),
             "off": gradient_allreduce(axis_name="data"),
         }
         tx = optax.chain(optax.partition(means, LABELS), tx)

@@ -32,6 +32,7 @@ number of layers of BERT-Large, pass ``--layers 24 --tokens 6x384 --clusters 16x
 """
 
 import argparse
+import functools
 import itertools
 import json
 import re
@@ -227,7 +228,7 @@ PLACES = ("end", "tie", "tie2", "stack", "scan0", "scan")
 EXCHANGES = {
     "bf16": bfloat16_allreduce,
     "f32": gradient_allreduce,
-    "u8": bytegrad,
+    "u8": functools.partial(bytegrad, block=None),
     "ring": ring,
 }
 

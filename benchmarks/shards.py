@@ -61,7 +61,7 @@ def measure(name: str, model: gpt.GPT, nodes: int) -> dict[str, float]:
         feedback = bagua_jax.exchange_state(exchange, workers, params)
     else:
         workers = bagua_jax.Workers.on(mesh, ROWS[0], joined=None)
-        exchange = blockwise(8, 128, keep_zero=True)
+        exchange = blockwise(8, 128)
 
     def step(state, tokens):
         params, opt_state, feedback = state

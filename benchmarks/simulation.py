@@ -42,7 +42,7 @@ MODELS = {  # name: (model, samples per worker)
 }
 CHAINS = {
     "gradient_allreduce": (algorithms.gradient_allreduce(axis_name=AXIS), ADAM),
-    "bytegrad": (algorithms.bytegrad(axis_name=AXIS), ADAM),
+    "bytegrad": (algorithms.bytegrad(axis_name=AXIS, block=None), ADAM),
     "decentralized": (ADAM, algorithms.decentralized(axis_name=AXIS)),
     "diloco": (ADAM, algorithms.diloco(axis_name=AXIS, local_steps=30)),
 }

@@ -289,7 +289,6 @@ def test_the_first_diff_sends_a_quarter_of_a_plain_steps_bytes(loop: str):
 def test_the_first_program_has_the_stated_results_with_the_exact_mean(tmp_path: Path):
     block = of("python")[0]
     exact = block.text.replace("bytegrad", "gradient_allreduce")
-    exact = exact.replace(", block=128", "")
     _, loss, sent, *_ = printed(exact, tmp_path, gpus=0).split()
     assert loss == output_of(block).split()[1]
     assert f"sends {sent} bytes" in README.read_text("utf-8")

@@ -59,10 +59,9 @@ def run(program: str) -> Run:
 
 def uncompressed(program: str) -> str:
     """Make the edits that the pages recommend for checking the losses."""
-    program = program.replace("blockwise(8, 128, keep_zero=True)", "identity()")
-    program = re.sub(
-        r"bytegrad(\(.*), block=128[^)]*", r"gradient_allreduce\1", program
-    )
+    program = program.replace("blockwise(8, 128)", "identity()")
+    program = re.sub(r', error_feedback="\w+"', "", program)
+    program = program.replace("bytegrad(", "gradient_allreduce(")
     return program.replace("local_steps=5", "local_steps=1")
 
 
@@ -119,7 +118,7 @@ def test_the_shard_map_recipe_takes_error_feedback_as_it_advises():
     edited = re.sub(
         r"@jax.jit\n@jax.shard_map.*",
         '@bagua_jax.data_parallel(mesh, axis="data")',
-        program.replace("block=128", 'block=128, error_feedback="both"'),
+        program.replace("bytegrad(", 'bytegrad(error_feedback="both", '),
     )
     found = {}
     exec(edited, found)

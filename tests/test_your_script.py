@@ -281,7 +281,7 @@ def test_with_bfloat16_eight_bits_can_be_equal_and_a_cast_saves_nothing():
         steps = map(jax.jit, (jax.value_and_grad(loss_fn), new))
         return bagua_jax.compare(*steps, params, x.astype("bfloat16"))
 
-    assert report(compressors.blockwise(8, 128, keep_zero=True)).startswith("equal")
+    assert report(compressors.blockwise(8, 128)).startswith("equal")
     sent = re.findall(r"new ([\d,]+)", report(compressors.cast("bfloat16")))[0]
     all_reduce = 1.5 * sum(x.nbytes for x in params)  # of bfloat16, on four devices
     assert int(sent.replace(",", "")) == pytest.approx(all_reduce, rel=0.01)

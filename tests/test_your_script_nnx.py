@@ -96,7 +96,7 @@ def train(model: str, loop: str) -> tuple[float, float]:
     tx = optax.adam(3e-3)
     if "worker_step" in loop:
         exchange = bagua_jax.algorithms.bytegrad(
-            axis_name="data", block=128, error_feedback="both"
+            axis_name="data", error_feedback="both"
         )
         tx = optax.chain(exchange, tx)
     needs_auto = model is NNX and FLAX < Version("0.12.12")  # for its own Dropout

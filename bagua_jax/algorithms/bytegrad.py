@@ -29,7 +29,7 @@ def bytegrad(
     axis_name: AxisName,
     error_feedback: ErrorFeedback = "none",
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
-    block: int | None = None,
+    block: int | None = 128,
     memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Replace each worker's gradient by the mean, exchanged in 8 bits.
@@ -48,28 +48,25 @@ def bytegrad(
     update. The owner of a part is the worker that averages it. d and e are the
     compression errors of the senders and of the owner.
 
-    For most models pass ``block=128``. By default the arrays in a part share one
-    range, so gradients far below its largest ones become zeros, such as those of the
-    query and key of a new transformer.
-
-    With ``block`` and without error feedback, each array is split into its own n parts
-    and blocks, so that no other array can round it to zero. With error feedback, blocks
-    are cut from the bucket, and ``"both"`` later sends what a neighbour rounded away.
+    Without error feedback, each array is split into its own n parts and blocks, so that
+    no other array can round it to zero. With error feedback, blocks are cut from the
+    bucket, and ``"both"`` later sends what a neighbour rounded away.
 
     Args:
         error_feedback: which errors are kept and added to the next message: those of
             the ``"worker"`` (d), of the ``"owner"`` (e), ``"both"``, or ``"none"`` as
             in the original; static.
         block: the number of consecutive elements that share a range, at least 2;
-            static. C is then ``blockwise(8, block, keep_zero=True)``, so zeros stay
-            zeros. With ``None`` a whole part shares one range, and C is
-            :func:`~bagua_jax.compressors.minmax_uint8`, as in the original.
+            static. C is ``blockwise(8, block)``, so zeros stay zeros. ``None`` is
+            BAGUA's original: C is :func:`~bagua_jax.compressors.minmax_uint8`, and the
+            arrays of a part share one range. Gradients far below its largest ones then
+            become zeros, such as those of the query and key of a new transformer.
 
     Communication:
         For each bucket of N elements, one all-to-all and one all-gather, each of N/n
         8-bit values and their range. That is about 2(n-1)/n bytes per element and
-        worker, a quarter of float32 all-reduce. A block's range has 8 bytes, so
-        ``block=128`` sends 6 % more. Arrays with their own blocks send at least one
+        worker, a quarter of float32 all-reduce. A block's range has 8 bytes, which
+        adds 6 % by default. Arrays with their own blocks send at least one
         range per part, or their exact values if these have no more bytes.
 
     State:
@@ -84,9 +81,10 @@ def bytegrad(
         sum of all mean gradients, minus the errors at the end.
 
     Differences from the original:
-        Error feedback and blocks are additions. Padding does not affect the range, and
-        the codec also handles inputs on which the original codec fails (see
-        ``minmax_uint8``). Hierarchical averaging is opt-in, and uses no leader workers.
+        ``block=None`` is the original; error feedback and blocks are additions. Padding
+        does not affect the range, and the codec also handles inputs on which the
+        original codec fails (see ``minmax_uint8``). Hierarchical averaging is opt-in,
+        and uses no leader workers.
 
     References:
         Gan et al., BAGUA, 2021 (arXiv 2107.01499), C_LP_S and algorithm ``bytegrad``.
@@ -107,7 +105,7 @@ def bytegrad(
         compressor = minmax_uint8()
     else:
         require_integer(caller, "block", block, 2, 2**31 - 1, "128 suits transformers.")
-        compressor = blockwise(8, block, keep_zero=True)
+        compressor = blockwise(8, block)
     storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):

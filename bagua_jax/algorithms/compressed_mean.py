@@ -80,7 +80,7 @@ def compressed_mean(
     method                            arguments
     ================================  ============================================
     DoubleSqueeze on each of n parts  ``sign("l1"), plan="scatter_reduce"``
-    block-quantized all-reduce        ``blockwise(4, 512, keep_zero=True)``
+    block-quantized all-reduce        ``blockwise(4, 512)``
     random-k with a common mask       ``randk(0.01, mask="shared")``
     f16 or bf16 compression           ``cast("bfloat16")``
     the same by a ring all-reduce     ``cast("float16"), plan="ring"``

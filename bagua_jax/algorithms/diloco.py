@@ -101,7 +101,8 @@ def diloco(
     method                            arguments
     ================================  ============================================
     local SGD                         ``outer_learning_rate=1, outer_momentum=0``
-    MuLoCo                            Muon before it, ``blockwise(2, 64)``,
+    MuLoCo                            Muon before it,
+                                      ``blockwise(2, 64, keep_zero=False)``,
                                       ``plan="all_gather", memory=Memory(decay=0.9)``,
                                       ``outer_learning_rate=0.64`` (0.8 squared)
     SNOO                              one worker

@@ -121,7 +121,7 @@ def streaming_diloco(
     smaller eta and beta, or the model diverges.
 
     Args:
-        compressor: compresses the moves, such as ``blockwise(4, keep_zero=True)``;
+        compressor: compresses the moves, such as ``blockwise(4)``;
             ``None`` averages them exactly.
         local_steps: H, the steps between two exchanges of a fragment, at least 1;
             static.

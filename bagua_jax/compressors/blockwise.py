@@ -185,25 +185,21 @@ def blockwise(
     block: int = 512,
     rounding: Literal["nearest", "stochastic"] = "nearest",
     *,
-    keep_zero: bool = False,
+    keep_zero: bool = True,
 ) -> Compressor:
     r"""Round to 2^bits levels between the smallest and largest element of each block.
 
-    .. math::
-        \Delta = \frac{\max x - \min x}{2^b - 1},\quad
-        c_j = \mathrm{round}\Big(\frac{x_j - \min x}{\Delta}\Big),\quad
-        C(x)_j = \min x + c_j \Delta
+    Zero is one of the levels, so frozen arrays and unused rows of an embedding stay as
+    they are, and no element changes its sign. A block x with both signs has k equal
+    steps from its minimum to zero, and 2^b - 1 - k from zero to its maximum. Here b is
+    ``bits``, and
 
-    over the elements x of one block, in float32. Here b is ``bits``, and the integer
-    c_j is the *code* that is sent for element j. The error of an element is at most
-    half a level (a whole one with stochastic rounding). Extrema and blocks of equal
-    elements are exact.
+    .. math:: k = \Big\lceil (2^b - 2) \frac{-\min x}{\max x - \min x} \Big\rceil
 
-    Zero is rarely one of these levels, so frozen arrays and unused rows of an embedding
-    move. With ``keep_zero=True`` a block with both signs has k equal steps from its
-    minimum to zero, and 2^b - 1 - k from zero to its maximum, where
-    k = ceil((2^b - 2) (-min x) / (max x - min x)) makes the larger step smallest. Zeros
-    are then decoded exactly, and no element changes its sign.
+    makes the larger step smallest. The levels of a block with one sign are equidistant.
+    The number of an element's level is the *code* that is sent. The error of an element
+    is at most half a step (a whole one with stochastic rounding). Extrema and blocks of
+    equal elements are exact, up to the rounding of float32.
 
     Args:
         bits: bits per code, 2 .. 8; static.
@@ -211,9 +207,9 @@ def blockwise(
             vector may be shorter; its padding does not change its range.
         rounding: ``"nearest"`` (ties to even), or ``"stochastic"``, which rounds up
             with the probability that makes it unbiased, and needs a key.
-        keep_zero: whether zero is a level. The payload has the same size, and steps are
-            at most (2^b - 1) / (2^b - 2) times as large. Recommended for gradients and
-            for changes of weights.
+        keep_zero: whether zero is a level. With ``False`` all levels are equidistant,
+            as in most papers, and zero is rarely one of them. The payload has the same
+            size, and the largest step is up to (2^b - 2) / (2^b - 1) times as large.
 
     Returns:
         A compressor, which is unbiased if rounding is stochastic. The payload has 8
@@ -226,26 +222,25 @@ def blockwise(
             rounding is stochastic.
 
     Notes:
-        With D = min(d, block) the relative error is at most (D - 2) / (2 (2^b - 1)^2),
-        for either rounding: not a contraction if D > 2 + 2 (2^b - 1)^2, which is 20 for
-        2 bits and 100 for 3. Use smaller blocks then, or rotate the vector first
-        (``hadamard``). The error of an element is at most 1 / (2^b - 1) of the largest
-        magnitude (twice that with stochastic rounding), so that error feedback works
-        nevertheless. A NaN or infinity makes its whole block NaN.
+        Let D = min(d, block) and r = (D - 2) / (2 (2^b - 2)^2). The relative error is
+        at most r / (1 + r), so it is always a contraction; with stochastic rounding it
+        is at most (sqrt(1 + 4 r) - 1) / 2. The error of an element is at most
+        1 / (2^b - 2) of the largest magnitude, or twice that with stochastic rounding.
+        No step is below 2^-126. A NaN or infinity makes its whole block NaN.
 
-        With ``keep_zero`` let r = (D - 2) / (2 (2^b - 2)^2). The relative error is at
-        most r / (1 + r), so it is always a contraction; with stochastic rounding it is
-        at most (sqrt(1 + 4 r) - 1) / 2. The error of an element is at most
-        1 / (2^b - 2) of the largest magnitude, or twice that.
-        No step is below 2^-126.
+        With ``keep_zero=False`` the relative error is at most (D - 2) / (2 (2^b - 1)^2)
+        for either rounding. That is not a contraction if D > 2 + 2 (2^b - 1)^2, which
+        is 20 for 2 bits and 100 for 3. The error of an element is at most 1 / (2^b - 1)
+        of the largest magnitude, or twice that, so error feedback works nevertheless.
 
     References:
         Block quantisation as in CGX (Markov et al., 2021, arXiv 2111.08617). ZeRO++
         (Wang et al., 2023, arXiv 2306.10209) also quantizes blocks, but on a clamped
         symmetric grid. The constant is derived: two elements span the range R, so that
         \|x\|^2 >= R^2/2, and the error of the other D - 2 is at most half a level (or
-        their variance Delta^2/4). (1, -1, 0, ...) attains it. With ``keep_zero`` the
-        worst vector is (1, -1, -t, -t, ...), with t inside the first step.
+        their variance Delta^2/4). (1, -1, 0, ...) attains it on equidistant levels. If
+        zero is a level, the worst vector is (1, -1, -t, -t, ...), with t inside the
+        first step.
 
     Example:
         >>> import jax.numpy as jnp
@@ -256,7 +251,7 @@ def blockwise(
         ([[0.0, 3.0], [-5.0, -5.0]], 2, 18)
         >>> c.decompress(payload, x).tolist()
         [0.0, 1.0, 2.0, 3.0, -5.0, -5.0]
-        >>> c, x = blockwise(bits=2, keep_zero=True), jnp.array([-1.0, 0.0, 1.4, 3.0])
+        >>> c, x = blockwise(bits=2), jnp.array([-1.0, 0.0, 1.4, 3.0])
         >>> c.decompress(c.compress(None, x, ())[0], x).tolist()
         [-1.0, 0.0, 1.5, 3.0]
     """
@@ -276,8 +271,8 @@ def blockwise(
     )
     rule = "blockwise: keep_zero must be True or False"
     require(isinstance(keep_zero, bool | np.bool), rule, keep_zero)
-    option = ", keep_zero=True" if keep_zero else ""
-    name = f"blockwise(bits={bits}, block={block}, rounding={rounding}{option})"
+    options = f"bits={bits}, block={block}, rounding={rounding}, keep_zero={keep_zero}"
+    name = f"blockwise({options})"
     max_code = 2**bits - 1
     stochastic = rounding == "stochastic"
     steps = max_code - bool(keep_zero)  # no step exceeds the range divided by this

@@ -52,7 +52,7 @@ def cast(dtype: DTypeLike) -> Compressor:
         =============  ========  =======
 
         Gradients of large models, of 1e-4 and less, vanish in the 8-bit formats. Use
-        ``fp8()`` or ``blockwise(8, 128, keep_zero=True)`` instead, which have scales.
+        ``fp8()`` or ``blockwise(8, 128)`` instead, which have scales.
 
     References:
         delta is 1 - (u/(1+u))^2 with u = 2^-p for values in the format's normal range:

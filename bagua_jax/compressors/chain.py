@@ -62,19 +62,19 @@ def chain(
 
     Example:
         >>> import jax.numpy as jnp
-        >>> c = chain(topk(0.5), blockwise(8, keep_zero=True))
+        >>> c = chain(topk(0.5), blockwise(8))
         >>> x = jnp.array([3.0, -1.0, 0.5, -4.0])
         >>> payload, _ = c.compress(None, x, c.init(x))
         >>> c.decompress(payload, x).tolist()
         [3.0, 0.0, 0.0, -4.0]
-        >>> chain().facts.name
-        'chain(topk(0.01), blockwise(bits=8, block=512, rounding=nearest))'
+        >>> chain(quantizer=topk(0.5)).facts.name
+        'chain(topk(0.01), topk(0.5))'
     """
     for role, given in (("sparsifier", sparsifier), ("quantizer", quantizer)):
         if not isinstance(given, Compressor):
             raise ValueError(
                 f"chain: {role} must be a Compressor, got {given!r}. Call its factory, "
-                "as in chain(topk(0.01), blockwise(4, keep_zero=True))."
+                "as in chain(topk(0.01), blockwise(4))."
             )
     first, second = sparsifier.facts, quantizer.facts
 

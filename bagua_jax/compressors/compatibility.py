@@ -272,7 +272,7 @@ def judge(compressor: Compressor, needs: Needs, d: int) -> Verdict:
         f"the code needs a scale, and {compressor.facts.name} has none: values below "
         f"{smallest / 2:.2g} become {lost}, and those beyond {largest:g} are no longer "
         "finite",
-        "Use fp8(), or blockwise(8, 128, keep_zero=True), which have one.",
+        "Use fp8(), or blockwise(8, 128), which have one.",
     )
 
 

@@ -101,7 +101,7 @@ def _c_lp_s(workers: Workers) -> Outcome:
 
     def step(row):
         errors = primitives.Errors(jnp.zeros_like(row), jnp.zeros_like(row))
-        codec = compressors.blockwise(8, _BLOCK)
+        codec = compressors.blockwise(8, _BLOCK, keep_zero=False)
         return primitives.c_lp_s(row, codec, errors, axis_name=_AXIS)
 
     def compare(mean, worker_errors, owner_errors) -> Pairs:
@@ -239,7 +239,7 @@ def _one_per_device(workers: Workers) -> Workers:
 def _exchange(workers: Workers, *, is_sharded: bool) -> Outcome:
     workers = _one_per_device(workers)
     w, x = _problem(workers)
-    codec = compressors.blockwise(8, _BLOCK, keep_zero=True)
+    codec = compressors.blockwise(8, _BLOCK)
     params = _placed(workers, w, None, _AXIS if is_sharded else None)
     gradient = bagua_jax.grad(
         _loss,
@@ -334,7 +334,7 @@ CHECKS = {
     "float16": _cast("float16"),
     "fp8": _codec(compressors.fp8(), _in_numpy.fp8),
     "4 bits": _codec(
-        compressors.blockwise(4, _BLOCK),
+        compressors.blockwise(4, _BLOCK, keep_zero=False),
         partial(_in_numpy.blockwise, bits=4, block=_BLOCK),
     ),
     "sign": _codec(compressors.sign(), _in_numpy.sign),

@@ -86,7 +86,7 @@ def value_and_grad(
         exchange: an algorithm that averages gradients, such as ``bytegrad``; it runs
             once, after the backward pass; for sharded parameters, wrap it in
             :func:`bagua_jax.sharded`. Or a stateless compressor, such as
-            ``blockwise(8, 128, keep_zero=True)``; it follows the shardings of the
+            ``blockwise(8, 128)``; it follows the shardings of the
             parameters, and sends the layers of a ``lax.scan`` one by one.
         state: the result of :func:`bagua_jax.exchange_state`, if the algorithm keeps
             state. If its values are arrays, the new state is a third result. If they

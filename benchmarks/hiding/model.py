@@ -18,12 +18,12 @@ LAYOUTS = {"hybrid": "local", "fsdp": AXES, "replicated": None}
 """The axes over which the parameters are sharded."""
 
 PLAIN = "plain"
-EIGHT_BITS = blockwise(8, 128, keep_zero=True)
+EIGHT_BITS = blockwise(8, 128)
 EXCHANGES: dict[str, Any] = {
     PLAIN: None,
     "8 bits": EIGHT_BITS,
-    "4 bits": blockwise(4, 128, keep_zero=True),
-    "bytegrad": algorithms.bytegrad(axis_name=AXES),
+    "4 bits": blockwise(4, 128),
+    "bytegrad": algorithms.bytegrad(axis_name=AXES, block=None),
     "powersgd": bagua_jax.stacked(
         algorithms.powersgd(axis_name=AXES, rank=4), "layers"
     ),

@@ -130,7 +130,9 @@ def training(k: int, store: str, fragments: int) -> dict:
     options = PATIENT | {"local_steps": 4, "fragments": fragments, "save_every": 2}
     tracemalloc.start()
     begun, calls, losses = time.perf_counter(), [], []
-    with Island(store, params, compressor=blockwise(4), **options) as island:
+    with Island(
+        store, params, compressor=blockwise(4, keep_zero=False), **options
+    ) as island:
         params, found["join_s"] = island.params, time.perf_counter() - begun
         for _ in range(3 * 4):
             params, value = jax.block_until_ready(step(params))

@@ -43,7 +43,7 @@ ISLANDS = {
 RESTART_S = 10.0
 BATCH, CONTEXT, WIDTH = 64, 12, 384
 SHAPES = (128, 24), (24 * CONTEXT, WIDTH), (WIDTH, WIDTH), (WIDTH, 128)
-INNER, CODEC = optax.adam(2e-3), blockwise(4)
+INNER, CODEC = optax.adam(2e-3), blockwise(4, keep_zero=False)
 # The number of steps between two models that survive a learner's death.
 SAFE_EVERY = dict.fromkeys(ISLANDS, H) | {"diloco": H, "data parallel": 5}
 

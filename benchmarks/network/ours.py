@@ -50,7 +50,11 @@ CASES = {
     "f16": OF_RINGS._replace(options=HALF | RING),
     "f16_allreduce": Case("gradient_allreduce", bucket_bytes=2 * MIB, half=True),
     "bytegrad": Case(
-        "bytegrad", bucket_bytes=4 * MIB, steps_a_call=8, unshaped=ONE_BUCKET
+        "bytegrad",
+        {"block": None},
+        bucket_bytes=4 * MIB,
+        steps_a_call=8,
+        unshaped=ONE_BUCKET,
     ),
     "qadam": Case(
         "qadam",

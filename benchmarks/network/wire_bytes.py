@@ -36,7 +36,7 @@ class Case(NamedTuple):
 
 CASES = {
     "gradient_allreduce": Case("gradient_allreduce"),
-    "bytegrad": Case("bytegrad"),
+    "bytegrad": Case("bytegrad", {"block": None}),
     "qadam, warm-up": Case("qadam", {"warmup_steps": 100}, branch_shares=(1, 0)),
     "qadam, after it": Case("qadam", {"warmup_steps": 2}),
     "decentralized, ring": Case("decentralized", {"topology": "ring"}),

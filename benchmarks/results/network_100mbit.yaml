@@ -19,6 +19,6 @@ factors_by_message_bytes:
     262144.0: 1.002, 1048576.0: 0.9999}
   all-to-all: {256.0: 9.718, 1024.0: 4.989, 4096.0: 1.442, 16384.0: 0.8998, 65536.0: 1.091,
     262144.0: 1.354, 1048576.0: 1.639}
-codec_seconds_per_element: {copy: 1.78e-09, minmax_uint8: 2.11e-09, 'blockwise(bits=4, block=512, rounding=nearest)': 6.19e-09,
+codec_seconds_per_element: {copy: 1.78e-09, minmax_uint8: 2.11e-09, 'blockwise(bits=4, block=512, rounding=nearest, keep_zero=False)': 6.19e-09,
   sign(l1): 1.99e-08, 'block_topk(0.01, block=4096)': 1.11e-08, powersgd(rank=2): 1.15e-08,
   cast(bfloat16): 2.68e-09}

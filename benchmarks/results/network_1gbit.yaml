@@ -19,6 +19,6 @@ factors_by_message_bytes:
     262144.0: 0.6495, 1048576.0: 0.9283, 4194304.0: 1.023}
   all-to-all: {256.0: 1.989, 1024.0: 2.155, 4096.0: 2.403, 16384.0: 1.446, 65536.0: 0.6753,
     262144.0: 1.117, 1048576.0: 1.447, 4194304.0: 1.634}
-codec_seconds_per_element: {copy: 2.39e-09, minmax_uint8: 2.64e-09, 'blockwise(bits=4, block=512, rounding=nearest)': 3.46e-09,
+codec_seconds_per_element: {copy: 2.39e-09, minmax_uint8: 2.64e-09, 'blockwise(bits=4, block=512, rounding=nearest, keep_zero=False)': 3.46e-09,
   sign(l1): 1.21e-08, 'block_topk(0.01, block=4096)': 1.05e-08, powersgd(rank=2): 1.11e-08,
   cast(bfloat16): 8.93e-10}

@@ -19,6 +19,6 @@ factors_by_message_bytes:
     262144.0: 0.7525, 1048576.0: 0.7767, 4194304.0: 0.8969}
   all-to-all: {256.0: 1.581, 1024.0: 1.493, 4096.0: 1.141, 16384.0: 1.571, 65536.0: 1.525,
     262144.0: 1.184, 1048576.0: 2.104, 4194304.0: 2.499}
-codec_seconds_per_element: {copy: 3.5e-09, minmax_uint8: 1.76e-09, 'blockwise(bits=4, block=512, rounding=nearest)': 5.47e-09,
+codec_seconds_per_element: {copy: 3.5e-09, minmax_uint8: 1.76e-09, 'blockwise(bits=4, block=512, rounding=nearest, keep_zero=False)': 5.47e-09,
   sign(l1): 1.53e-08, 'block_topk(0.01, block=4096)': 1.56e-08, powersgd(rank=2): 1.27e-08,
   cast(bfloat16): 2.21e-09}

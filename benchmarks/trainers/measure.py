@@ -22,7 +22,7 @@ from benchmarks.trainers.oracle import Loop
 
 def exchange_row(case: Exchange, folder: Path) -> dict:
     """Run a trainer unchanged, with the exact mean, and with 8 bits or PowerSGD."""
-    codec = compressors.blockwise(8, 128, keep_zero=True)
+    codec = compressors.blockwise(8, 128)
     exact, compressed = compressors.identity(), codec
     if case.keeps_state:
         exact = algorithms.gradient_allreduce(axis_name="data")

@@ -86,7 +86,7 @@ def trace(layout: str, nodes: int, per_node: int, folder: str) -> list:
         + ", gather_weights=codec" * (layout == "fsdp")
         + ")",
     )
-    names = {"bagua_jax": bagua_jax, "codec": blockwise(8, 128, keep_zero=True)}
+    names = {"bagua_jax": bagua_jax, "codec": blockwise(8, 128)}
     if layout == "hybrid":
         names["workers"] = bagua_jax.Workers.on(mesh, "data")
     else:

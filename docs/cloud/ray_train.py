@@ -22,7 +22,7 @@ def train(config):
     if processes.count() != ray.train.get_context().get_world_size():
         raise RuntimeError("Ray has not joined its workers, so each would train alone.")
     workers = Workers.devices()
-    exchange = bytegrad(axis_name="workers", block=128, error_feedback="both")
+    exchange = bytegrad(axis_name="workers", error_feedback="both")
     tx = optax.chain(exchange, optax.sgd(0.1))
 
     def init():

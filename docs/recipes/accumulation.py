@@ -16,7 +16,7 @@ from bagua_jax.algorithms import bytegrad  # new
 mesh = jax.make_mesh((4,), ("data",))
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-tx = optax.chain(bytegrad(axis_name="data", block=128), tx)  # new
+tx = optax.chain(bytegrad(axis_name="data"), tx)  # new
 # was: tx = optax.MultiSteps(tx, 4)
 tx = spread(accumulate(tx, 4), workers)
 

@@ -14,7 +14,7 @@ from bagua_jax.algorithms import bytegrad  # new
 mesh = jax.make_mesh((4,), ("data",))
 tx = optax.sgd(0.1)
 workers = Workers.on(mesh, "data")  # new
-exchange = bytegrad(axis_name="data", block=128, error_feedback="both")  # new
+exchange = bytegrad(axis_name="data", error_feedback="both")  # new
 
 
 def loss_fn(params, x, y):

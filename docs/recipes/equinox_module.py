@@ -14,7 +14,7 @@ from bagua_jax.compressors import blockwise  # new
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-codec = blockwise(8, 128, keep_zero=True)  # new
+codec = blockwise(8, 128)  # new
 
 
 def loss_fn(model, x, y):

@@ -17,7 +17,7 @@ mesh = jax.make_mesh((2, 2), ("data", "expert"), axis_types=(AxisType.Auto,) * 2
 specs = {"gate": P(), "in": P("expert"), "out": P("expert")}
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-options = dict(exchange=blockwise(8, 128, keep_zero=True), shardings=specs)  # new
+options = dict(exchange=blockwise(8, 128), shardings=specs)  # new
 
 
 def loss_fn(params, x, y):

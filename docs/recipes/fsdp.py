@@ -20,7 +20,7 @@ shardings = {
 }
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-codec = blockwise(8, 128, keep_zero=True)  # new
+codec = blockwise(8, 128)  # new
 fsdp = dict(exchange=codec, gather_weights=codec, shardings=shardings)  # new
 
 

@@ -24,7 +24,7 @@ MODEL, LAYERS, HEADS, LENGTH, BATCH = "distilbert/distilgpt2", 6, 12, 64, 8
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 tx = optax.adam(1e-5)
 workers = Workers.on(mesh, "data")  # new
-codec = blockwise(8, 128, keep_zero=True)  # new
+codec = blockwise(8, 128)  # new
 
 
 def loss_fn(w, tokens, key):

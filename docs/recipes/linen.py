@@ -16,7 +16,7 @@ mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 model = nn.Sequential([nn.Dense(32), nn.tanh, nn.Dense(1)])
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-codec = blockwise(8, 128, keep_zero=True)  # new
+codec = blockwise(8, 128)  # new
 
 
 @jax.jit

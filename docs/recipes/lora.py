@@ -53,12 +53,12 @@ plain = jax.jit(functools.partial(train_step, jax.value_and_grad(loss_fn), tx))
 # 1. exchange=: a compressor leaves out the gradients that the optimizer discards.
 # With an algorithm, the loss needs base = jax.lax.stop_gradient(params["base"]).
 # was: grad_fn = jax.value_and_grad(loss_fn)
-grad_fn = value_and_grad(loss_fn, workers, exchange=blockwise(8, 128, keep_zero=True))
+grad_fn = value_and_grad(loss_fn, workers, exchange=blockwise(8, 128))
 losses = train(jax.jit(functools.partial(train_step, grad_fn, tx)), tx)
 
 # 2. A chain: put your algorithm under "on". The base keeps the exact mean, which is
 # never computed, because the optimizer discards it.
-on = bytegrad(axis_name="data", block=128)  # new
+on = bytegrad(axis_name="data")  # new
 off = gradient_allreduce(axis_name="data")  # new
 chain = optax.chain(optax.partition({"on": on, "off": off}, labels), tx)  # new
 own = functools.partial(train_step, value_and_grad(loss_fn, "data"), chain)  # new

@@ -10,7 +10,7 @@ from bagua_jax.compressors import blockwise  # new
 
 mesh = jax.make_mesh((4,), ("data",))
 workers = Workers.on(mesh, "data")  # new
-codec = blockwise(8, 128, keep_zero=True)  # new
+codec = blockwise(8, 128)  # new
 tx = optax.apply_if_finite(optax.sgd(0.1), 5)
 SCALE = 2.0**10
 

@@ -24,7 +24,7 @@ if sys.argv[2:]:
     jax.distributed.initialize(sys.argv[2], int(sys.argv[3]), int(sys.argv[4]))
 
 tx = optax.sgd(0.02, momentum=0.5)
-exchange = bytegrad(axis_name="data", block=128, error_feedback="worker")  # new
+exchange = bytegrad(axis_name="data", error_feedback="worker")  # new
 
 
 def loss_fn(params, x):

@@ -11,7 +11,7 @@ import optax
 from bagua_jax.algorithms import bytegrad  # new
 
 # was: tx = optax.adam(0.02)
-tx = optax.chain(bytegrad(axis_name=("device", "batch"), block=128), optax.adam(0.02))
+tx = optax.chain(bytegrad(axis_name=("device", "batch")), optax.adam(0.02))
 
 
 def loss_fn(params, key):  # REINFORCE in 32 environments

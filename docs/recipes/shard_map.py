@@ -17,7 +17,7 @@ from bagua_jax.algorithms import bytegrad  # new
 
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 # was: tx = optax.sgd(0.1, momentum=0.9)
-tx = optax.chain(bytegrad(axis_name="data", block=128), optax.sgd(0.1, momentum=0.9))
+tx = optax.chain(bytegrad(axis_name="data"), optax.sgd(0.1, momentum=0.9))
 
 
 def loss_fn(params, x, y):

@@ -33,7 +33,7 @@ def test_small_elements_and_zeros_arrive_as_in_numpy(n):
     for x in grads:
         x[:, :2000] *= 1e-6
         x[:, ::7] = 0
-    tx = bytegrad(axis_name="workers", block=128, bucket_bytes=4)
+    tx = bytegrad(axis_name="workers", bucket_bytes=4)
     workers = Workers.simulate(n) if n == 3 else Workers.devices(n)
     step = workers.spmd(lambda g: tx.update(g, tx.init(g))[0], in_specs=workers.spec)
     for x, found in zip(grads, map(np.asarray, step(grads)), strict=True):
@@ -44,7 +44,7 @@ def test_small_elements_and_zeros_arrive_as_in_numpy(n):
 
 
 def mean_of(workers, **options):
-    tx = bytegrad(axis_name=workers.axis_name, **{"block": 128} | options)
+    tx = bytegrad(axis_name=workers.axis_name, **options)
     return workers.spmd(lambda g: tx.update(g, tx.init(g))[0], in_specs=workers.spec)
 
 
@@ -116,7 +116,7 @@ def test_short_arrays_send_no_padding(block):
 
 
 def test_a_derivative_warns_once():
-    tx = bytegrad(axis_name="workers", block=128)
+    tx = bytegrad(axis_name="workers")
     total = lambda g: optax.tree.sum(tx.update(g, tx.init(g))[0])  # noqa: E731
     step = jax.vmap(jax.grad(total), axis_name="workers")
     with pytest.warns(UserWarning, match="derivative is zero") as said:
@@ -125,7 +125,7 @@ def test_a_derivative_warns_once():
 
 
 def test_error_feedback_loses_nothing():
-    tx = bytegrad(axis_name="workers", block=128, error_feedback="both")
+    tx = bytegrad(axis_name="workers", error_feedback="both")
     grads = np.float32(np.random.default_rng(0).normal(size=(3, 5, 4999)))
 
     def run(grads):
@@ -142,7 +142,7 @@ def test_error_feedback_loses_nothing():
 
 def test_flax_saves_the_state():
     serialization = pytest.importorskip("flax.serialization")
-    exchange = bytegrad(axis_name="data", block=128, error_feedback="both")
+    exchange = bytegrad(axis_name="data", error_feedback="both")
     state = optax.chain(exchange, optax.adam(0.1)).init({"w": np.ones(3, "f4")})
     later = jax.tree.map(lambda x: x + 1, state)
     restored = serialization.from_bytes(state, serialization.to_bytes(later))

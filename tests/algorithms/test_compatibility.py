@@ -306,7 +306,7 @@ def test_a_second_compression_without_feedback_is_refused(plan):
 @pytest.mark.parametrize("bits", [2, 3, 4, 8])
 def test_blockwise_errors_stay_within_the_declared_bound_per_element(bits, rounding):
     """This bound per element makes error feedback safe even if delta is negative."""
-    compressor = compressors.blockwise(bits=bits, rounding=rounding)
+    compressor = compressors.blockwise(bits=bits, rounding=rounding, keep_zero=False)
     rng = np.random.default_rng(bits)
     noise = rng.standard_normal(5_000).astype("f4")
     ends = np.where(np.arange(5_000) % 512 < 2, (-1.0) ** np.arange(5_000), 0.0)

@@ -132,7 +132,7 @@ def test_one_worker_matches_sgd_to_float64_precision():
 
 def test_bytegrad_on_one_worker_quantizes_the_gradient_twice():
     g = jax.random.normal(jax.random.key(0), (1, 1000))
-    tx = alg.bytegrad(axis_name=AXIS)
+    tx = alg.bytegrad(axis_name=AXIS, block=None)
     step = jax.vmap(lambda g: tx.update(g, tx.init(g))[0], axis_name=AXIS)
     out = jax.jit(step)(g)
 

@@ -183,7 +183,7 @@ class TestCompressedMean:
         feedback = {"axis_name": AXIS, "error_feedback": kind}
         special = alg.compressed_mean(minmax_uint8(), plan="scatter_reduce", **feedback)
         out, _, state = feed(special, 10)
-        expected, _, same = feed(alg.bytegrad(**feedback), 10)
+        expected, _, same = feed(alg.bytegrad(block=None, **feedback), 10)
         np.testing.assert_array_equal(out, expected)
         jax.tree.map(np.testing.assert_array_equal, state.error, same.error)
 

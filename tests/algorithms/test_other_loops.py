@@ -258,7 +258,7 @@ def test_a_derivative_through_bytes_warns_once(name, make, options, count):
 
 
 def test_a_meta_gradient_through_the_readmes_line_warns():
-    exchange = algorithms.bytegrad(axis_name=AXIS, block=128)
+    exchange = algorithms.bytegrad(axis_name=AXIS)
     train = simulation(optax.chain(exchange, optax.adam(1e-3)), 1)
     x = copies(draw(0), 4)
     (text,) = warnings_of_derivative(lambda scale: train(x, x, scale * x).sum())

@@ -255,7 +255,10 @@ def test_gradient_allreduce_matches_the_numpy_reference(n, sgd, bucket_bytes):
 
 def make_bytegrad(sgd, error_feedback, bucket_bytes):
     sync = bytegrad(
-        axis_name=AXIS, bucket_bytes=bucket_bytes, error_feedback=error_feedback
+        axis_name=AXIS,
+        block=None,
+        bucket_bytes=bucket_bytes,
+        error_feedback=error_feedback,
     )
     return optax.chain(sync, inner(sgd))
 

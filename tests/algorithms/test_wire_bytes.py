@@ -56,7 +56,7 @@ def test_hierarchy_sends_shards_between_nodes():
     Inside a node, gradients are summed in float32 and the quantized results are
     gathered.
     """
-    row = Row("bytegrad", {}, 0)
+    row = Row("bytegrad", {"block": None}, 0)
     counted = wire.count(compiled(row, Workers.devices((2, 4))))
     shard = math.ceil(D / 4)
     kinds = {(c.kind, c.dtype, c.group_size): c.bytes_sent for c in counted.collectives}
@@ -71,8 +71,8 @@ def test_hierarchy_sends_shards_between_nodes():
 def test_quantization_sends_a_quarter_of_the_bytes_between_nodes():
     workers, nodes = Workers.devices((2, 4)), np.arange(8) // 4
     between = {
-        name: wire.count(compiled(Row(name, {}, 0), workers)).bytes_between(nodes)
-        for name in ("gradient_allreduce", "bytegrad")
+        name: wire.count(compiled(Row(name, given, 0), workers)).bytes_between(nodes)
+        for name, given in (("gradient_allreduce", {}), ("bytegrad", {"block": None}))
     }
     ranges = 2 * 8  # 8 bytes for the min and max of one part, in each direction
     assert between["bytegrad"] - ranges == pytest.approx(

@@ -59,17 +59,17 @@ TABLE = [
     Row("identity", seen="element"),
     Row("cast", {"dtype": "bfloat16"}, seen="element"),
     Row("minmax_uint8"),
-    Row("blockwise", {"block": 32}, seen="part"),
+    Row("blockwise", {"block": 32, "keep_zero": False}, seen="part"),
     Row(
         "blockwise",
-        {"bits": 3, "block": 32, "rounding": "stochastic"},
+        {"bits": 3, "block": 32, "rounding": "stochastic", "keep_zero": False},
         lambda x: variances.blockwise(x, 3, 32),
         seen="part",
     ),
-    Row("blockwise", {"bits": 4, "block": 32, "keep_zero": True}, seen="part"),
+    Row("blockwise", {"bits": 4, "block": 32}, seen="part"),
     Row(
         "blockwise",
-        {"bits": 2, "block": 32, "rounding": "stochastic", "keep_zero": True},
+        {"bits": 2, "block": 32, "rounding": "stochastic"},
         lambda x: variances.blockwise_with_zero(x, 2, 32),
         seen="part",
     ),
@@ -595,7 +595,7 @@ WORKERS = 4
 
 
 @pytest.mark.quick
-@pytest.mark.release_except("blockwise(bits=8, block=32, rounding=nearest)")
+@pytest.mark.release_except("blockwise(bits=8, block=32, rounding=nearest, *")
 @every_factory
 def test_error_feedback_telescopes_in_primitives(name):
     """The sent values plus the residuals add up to the inputs, so nothing is lost."""
@@ -752,7 +752,7 @@ def run(c, x, key=KEY):
 
 def test_blockwise_is_exact_on_its_grid_and_at_the_ends():
     x = np.float32([0, 1, 2, 3, -4, 5, 2, -1, 7, 7, 7])
-    payload, decoded = run(compressors.blockwise(bits=2, block=4), x)
+    payload, decoded = run(compressors.blockwise(bits=2, block=4, keep_zero=False), x)
     np.testing.assert_array_equal(decoded, x)
     np.testing.assert_array_equal(payload.ranges, [[0, 3], [-4, 5], [7, 7]])
 
@@ -760,7 +760,7 @@ def test_blockwise_is_exact_on_its_grid_and_at_the_ends():
 def test_blockwise_handles_large_offsets_and_ranges_that_overflow():
     for values in ([1000, 1000.001, 1000.0005], [-3.4e38, 3.4e38, 1e38], [1e30] * 3):
         x = np.float32(values)
-        _, decoded = run(compressors.blockwise(bits=8), x)
+        _, decoded = run(compressors.blockwise(bits=8, keep_zero=False), x)
         step = (float(x.max()) - float(x.min())) / 255
         error = np.abs(np.float64(decoded) - np.float64(x)).max()
         assert error <= 0.51 * step + np.spacing(np.abs(x).max())
@@ -1084,7 +1084,7 @@ def test_a_random_rotation_reduces_the_sign_error_of_spiky_vectors():
 def test_the_bounds_of_a_chain_follow_from_its_parts():
     exact = compressors.topk(0.5).facts.delta(64)
     for bits_, d in ((8, 64), (2, 64), (2, 8)):
-        inner = compressors.blockwise(bits=bits_, block=64)
+        inner = compressors.blockwise(bits=bits_, block=64, keep_zero=False)
         facts = compressors.chain(compressors.topk(0.5), inner).facts
         left = inner.facts.delta(d // 2)
         assert facts.delta(d) == pytest.approx(exact * left if left > 0 else left)

@@ -1,4 +1,4 @@
-"""Test the grid of blockwise(keep_zero=True) against a search for the finest one."""
+"""Test the grid of blockwise() against a search for the finest one."""
 
 import jax
 import jax.numpy as jnp
@@ -34,7 +34,7 @@ def blocks() -> np.ndarray:
 @pytest.mark.parametrize("rounding", ["nearest", "stochastic"])
 @pytest.mark.parametrize("bits", range(2, 9))
 def test_elements_go_to_a_neighbouring_level_and_zero_stays(bits, rounding):
-    c, x = blockwise(bits, BLOCK, rounding, keep_zero=True), blocks()
+    c, x = blockwise(bits, BLOCK, rounding), blocks()
     worst = np.float32(c.facts.attained(x.size))
     encode = jax.jit(lambda x: c.compress(jax.random.key(1), x.ravel(), ())[0])
     decode = jax.jit(lambda payload: c.decompress(payload, worst))
@@ -65,7 +65,7 @@ def test_elements_go_to_a_neighbouring_level_and_zero_stays(bits, rounding):
 @pytest.mark.parametrize("plan", ["scatter_reduce", "all_gather", "ring"])
 def test_unused_rows_and_frozen_arrays_get_no_update(plan):
     workers = Workers.devices(3)
-    tx = compressed_mean(blockwise(4, keep_zero=True), plan=plan, axis_name="workers")
+    tx = compressed_mean(blockwise(4), plan=plan, axis_name="workers")
     table = np.float32(np.random.default_rng(0).standard_normal((3, 601, 9)))
     table[:, ::2] = 0
 
@@ -81,9 +81,9 @@ def test_unused_rows_and_frozen_arrays_get_no_update(plan):
 
 def test_configs_name_it_and_the_released_name_is_unchanged():
     name = "blockwise(bits=4, block=512, rounding=nearest, keep_zero=True)"
-    for text in (name, "blockwise(4, keep_zero=true)"):
+    for text in (name, "blockwise(4)", "blockwise(4, keep_zero=true)"):
         assert catalog.compressor(text).facts.name == name
         assert from_text(text, REGISTRY, "test").facts.name == name
     fields = {"name": "blockwise", "bits": 4, "keep_zero": True}
     assert catalog.compressor(fields).facts.name == name
-    assert blockwise(4).facts.name == "blockwise(bits=4, block=512, rounding=nearest)"
+    assert blockwise(4, keep_zero=False).facts.name == name.replace("True", "False")

@@ -163,8 +163,8 @@ COMPRESSORS = {
     for c in (
         *(factory() for name, factory in REGISTRY.items() if name != "cast"),
         *map(C.cast, ("bfloat16", "float16", "float8_e4m3fn", "float8_e5m2")),
-        C.blockwise(4, 64, "stochastic"),
-        C.blockwise(keep_zero=True),
+        C.blockwise(4, 64, "stochastic", keep_zero=False),
+        C.blockwise(),
         C.qsgd(7, "max", bucket=512),
         C.terngrad(2.5),
         C.natural_dithering(5, "max", bucket=16),

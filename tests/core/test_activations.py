@@ -17,7 +17,7 @@ from bagua_jax import activations, compressors, wire
 
 EXACT = compressors.identity()
 HALF = compressors.cast("float16")
-EIGHT = compressors.blockwise(8, 128, keep_zero=True)
+EIGHT = compressors.blockwise(8, 128)
 PATH = [(0, 1), (1, 2), (2, 3)]
 
 

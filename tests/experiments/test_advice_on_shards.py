@@ -21,7 +21,7 @@ PARAMS = {
 }
 SPECS = {"up": jax.P(None, "local"), "down": jax.P("local"), "bias": jax.P()}
 ROWS = np.float32(DRAW.normal(1, 1, (16, 256)))
-FEEDBACK = {"block": 128, "error_feedback": "both"}
+FEEDBACK = {"error_feedback": "both"}
 OPTIMIZER = {"learning_rate": 1e-3, "warmup_steps": 2}
 OPTIONS = {
     label: advice.Option(label, *rest)

@@ -404,7 +404,7 @@ def simulated_local_training(**mistake):
 
 
 def compressed_exchange(**mistake):
-    return exchange(codec=compressors.blockwise(8, 128, keep_zero=True), **mistake)
+    return exchange(codec=compressors.blockwise(8, 128), **mistake)
 
 
 @pytest.mark.parametrize("layer", [makes_nan, discards_nan], ids=["loss", "gradient"])

@@ -1,4 +1,4 @@
-"""ByteGrad in NumPy, and the configurations that tests run."""
+"""BAGUA's ByteGrad (`block=None`) in NumPy, and the configurations that tests run."""
 
 import numpy as np
 
@@ -9,7 +9,7 @@ from oracles.scatter_reduce import c_lp_s
 
 
 def sends_by_array(n, sizes):
-    """Count bytes and messages with `block=128`, which depend on a bucket's arrays."""
+    """Count bytes and messages with blocks, which depend on a bucket's arrays."""
     arrays = np.array([602 * 7, 13, 1])  # those of the contracts' model
     if sizes != (arrays.sum(),):  # other tests have one array
         return traffic.scatter_reduce(compressors.blockwise(8, 128))(n, sizes)
@@ -21,22 +21,17 @@ def sends_by_array(n, sizes):
 
 
 CASES = (
-    Contract(
-        {},
-        floor=0.1,
-        sends=traffic.scatter_reduce(compressors.minmax_uint8()),
-        plain=None,
-    ),
+    Contract({}, floor=0.1, sends=sends_by_array, plain=None),
     Contract(
         {"error_feedback": "both"},
         floor=0.1,
-        sends=traffic.scatter_reduce(compressors.minmax_uint8()),
+        sends=traffic.scatter_reduce(compressors.blockwise(8, 128)),
         plain=None,
     ),
     Contract(
-        {"block": 128},
+        {"block": None},
         floor=0.1,
-        sends=sends_by_array,
+        sends=traffic.scatter_reduce(compressors.minmax_uint8()),
         plain=None,
     ),
 )

@@ -118,7 +118,7 @@ def traced_lines(option, question, params):
         ("llama8b", "stacked", "diloco"),
         ("llama8b", "stacked", "powersgd, rank 4"),
         ("llama8b", "stacked", "topk"),
-        ("llama8b", "stacked", "bytegrad, block 128"),
+        ("llama8b", "stacked", "bytegrad"),
         ("gpt2", "stacked", "8-bit gradients"),
         ("gpt2", "separate", STREAMING),
         ("llama8b", "stacked", STREAMING),

@@ -37,7 +37,7 @@ def loss_fn(w, x):
 
 
 def steps():
-    workers, codec = bagua_jax.Workers.on(MESH, AXES), blockwise(8, 128, keep_zero=True)
+    workers, codec = bagua_jax.Workers.on(MESH, AXES), blockwise(8, 128)
     new = bagua_jax.value_and_grad(loss_fn, workers, exchange=codec)
     args = shaped(4096, 4096), shaped(2**16, 4096, spec=P(AXES))
     return [jax.jit(f).trace(*args) for f in (jax.value_and_grad(loss_fn), new)]

@@ -206,9 +206,9 @@ BOUNDS = [  # row, model, workers; least and most bytes per parameter; most kern
     ("bytegrad", "1b", 8, 35, 38, 150),
     ("bytegrad", "unstacked", 8, 35, 38, 180),
     (MEAN("fp8, error_feedback=none"), "odd", 8, 35, 40, 60),
-    (MEAN("blockwise(8)"), "leaf", 8, 40, 58, 30),
-    (MEAN("blockwise(8, keep_zero=true)"), "leaf", 8, 40, 59, 30),
-    (MEAN("blockwise(8), memory={owners: 8}"), "leaf", 8, 40, 53, 30),
+    (MEAN("blockwise(8, keep_zero=false)"), "leaf", 8, 40, 58, 30),
+    (MEAN("blockwise(8)"), "leaf", 8, 40, 59, 30),
+    (MEAN("blockwise(8, keep_zero=false), memory={owners: 8}"), "leaf", 8, 40, 53, 30),
     (MEAN("cast(bfloat16)"), "leaf", 8, 40, 49, 12),
     (MEAN("mxfp8"), "leaf", 8, 40, 59, 25),
     ("powersgd(rank=4)", "1b", 8, 48, 58, 130),
@@ -272,7 +272,7 @@ def test_programs_stay_small_with_many_buckets_and_workers(
 NODES = "memory={owners: [8, 8]}"
 SPARSE = "topk(0.01), plan=scatter_reduce, memory={owners: [512]}"
 OWN_PARTS = [  # row, model, workers; most state, temporary memory and traffic
-    (MEAN(f"blockwise(8), {NODES}"), "gpt2", 64, 12.6, 5.9, 48),
+    (MEAN(f"blockwise(8, keep_zero=false), {NODES}"), "gpt2", 64, 12.6, 5.9, 48),
     (MEAN(SPARSE), "gpt2", 512, 16, 6, 72),
     (f"one_bit_adam(learning_rate=0.001, {NODES})", "deep", 64, 4 + 9, 9.5, 48),
     (f"low_precision_decentralized({NODES})", "deep", 64, 12 + 2, 9.5, 67),
@@ -291,7 +291,9 @@ def test_own_parts_save_memory_and_traffic(cuda, benchmark, case):
 
 def test_the_first_table_follows_the_stored_counts(benchmark):
     choice = importlib.import_module("benchmarks.gpu_choice")
-    assert choice.line(MEAN("blockwise(8)")) in choice.PAGE.read_text("utf-8")
+    assert choice.line(MEAN("blockwise(8, keep_zero=false)")) in choice.PAGE.read_text(
+        "utf-8"
+    )
 
 
 def test_the_page_shows_the_stored_sizes_of_real_models(benchmark):

@@ -15,7 +15,7 @@ from benchmarks.gpu_results import AXIS, distance
 
 pytestmark = pytest.mark.plan
 SGD = optax.sgd(0.1, momentum=0.9)
-CODES = compressors.blockwise(8, 128, keep_zero=True)
+CODES = compressors.blockwise(8, 128)
 # A product in another order changes its last bits, and so flips a few codes.
 FLIPPED_CODES = 1e-3
 
@@ -121,7 +121,7 @@ CHIPS = pytest.mark.parametrize(
 @CHIPS
 def test_a_chain(agrees, chip):
     workers = Workers.devices(4)
-    tx = optax.chain(algorithms.bytegrad(axis_name=AXIS, block=128), SGD)
+    tx = optax.chain(algorithms.bytegrad(axis_name=AXIS), SGD)
 
     @jax.jit
     @jax.shard_map(mesh=workers.mesh, in_specs=(P(), P(AXIS)), out_specs=P())

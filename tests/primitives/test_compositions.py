@@ -120,7 +120,7 @@ def test_an_own_bytegrad_has_the_gpu_program_of_ours():
         return len(count.collectives), count.bytes_per_worker
 
     own = messages(gradients.transform("own", lambda x: (), step, AXIS))
-    assert own == messages(bytegrad(**ON)) and own[0] == 16
+    assert own == messages(bytegrad(**ON, block=None)) and own[0] == 16
 
 
 def test_code_that_cannot_be_batched_still_runs(monkeypatch):

@@ -104,7 +104,7 @@ def in_pieces():
 @pytest.mark.parametrize("n", [3, 1, 2, 8])
 def test_each_bucket_of_a_batch_has_its_own_range(n):
     grads = gradients(n)
-    means, _ = run("cuda", Workers.devices(n), "bytegrad", grads)
+    means, _ = run("cuda", Workers.devices(n), "bytegrad", grads, block=None)
     for leaf, mean in zip(grads, means, strict=True):
         np.testing.assert_array_equal(mean, mean[[0] * n])
         for t in range(2):
@@ -229,7 +229,7 @@ def _largest(x):
 
 AS_GIVEN = types.SimpleNamespace(init=lambda x: {}, update=lambda state, g: (g, {}))
 OWN_PARTS = {  # options, and the updates of one shard in NumPy
-    "bytegrad": ({"error_feedback": "both"}, _with_errors(c_lp_s)),
+    "bytegrad": ({"block": None, "error_feedback": "both"}, _with_errors(c_lp_s)),
     MEAN: (
         {"compressor": C.topk(0.1), "plan": "scatter_reduce"},
         _with_errors(functools.partial(exchanges.scatter_reduced, _largest)),

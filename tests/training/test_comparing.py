@@ -303,7 +303,7 @@ def test_a_step_through_exchange_is_compared_also_with_state(form, is_exact):
     plain, _, _, batch = steps(LOSSES["masked"][0])
     batch = jax.device_put(jax.random.normal(KEY, (16, 5000)), batch.sharding)
     workers, start = Workers.on(batch.sharding.mesh, "data"), jnp.ones(5000) / 100
-    codec = identity() if is_exact else blockwise(4, 128, keep_zero=True)
+    codec = identity() if is_exact else blockwise(4, 128)
     exchange = codec if form == "none" else compressed_mean(codec, axis_name="data")
     kept = bagua_jax.exchange_state(exchange, workers, start)
     assert is_exact or bool(kept) == (form != "none")

@@ -50,7 +50,7 @@ KINDS = {  # the axes, and whether the mesh is set
     "named": (AxisType.Explicit, False),
 }
 EDITS = {
-    "codec": lambda axis: blockwise(8, 32, keep_zero=True),
+    "codec": lambda axis: blockwise(8, 32),
     "bytegrad": lambda axis: bytegrad(axis_name=axis, error_feedback="both"),
     "powersgd": lambda axis: algorithms.powersgd(axis_name=axis),
     "topk": lambda axis: algorithms.ef_sgd(topk(0.1), axis_name=axis),

@@ -76,7 +76,7 @@ def test_unreduced_gradients_cause_a_warning_with_a_cure(workers):
             grads, losses = jax.lax.scan(add, zeros, xs)
             return losses.mean(), jax.reshard(grads, P())
 
-        codec = blockwise(8, 128, keep_zero=True)
+        codec = blockwise(8, 128)
         return jax.jit(bagua_jax.exchanged(grad_fn, workers, exchange=codec))
 
     w = jnp.ones((64, 128))

@@ -33,20 +33,21 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
     "bytegrad": (
         Example(
             {},
-            peers="Bagua, DDP, DeepSpeed, GRACE, hivemind, OpenDiLoCo, "
-            "CocktailSGD, CGX, EQuARX",
+            known_as="blockwise 8-bit quantization",
+            peers="DDP, DeepSpeed, GRACE, hivemind, OpenDiLoCo, CocktailSGD, CGX, "
+            "EQuARX",
             invariant=_REPLICAS,
         ),
         Example(
-            {"error_feedback": "both"},
+            {"block": None},
+            known_as="BAGUA's ByteGrad",
+            peers="Bagua",
+            invariant=_REPLICAS,
+        ),
+        Example(
+            {"block": None, "error_feedback": "both"},
             peers="DeepSpeed, BytePS, CocktailSGD (all with other codes)",
             invariant=_CONSERVED,
-        ),
-        Example(
-            {"block": 128},
-            known_as="blockwise 8-bit quantization",
-            peers="see `bytegrad` above",
-            invariant=_REPLICAS,
         ),
     ),
     "compressed_mean": (

@@ -71,7 +71,7 @@ def label(row: Surveyed) -> str:
     """Return a configuration as one line of text.
 
     >>> label(SURVEY[2])
-    'bytegrad(error_feedback=both)'
+    'bytegrad(block=None)'
     """
     options = ", ".join(f"{name}={value}" for name, value in row.options.items())
     return f"{row.algorithm}({options})" if options else row.algorithm
@@ -345,7 +345,7 @@ bytegrad, of algorithms
 Replace each worker's gradient by the mean, exchanged in 8 bits.
 ...
 position: before the optimizer
-B/param: 1.75
+B/param: 1.86
 ...
 ```
 

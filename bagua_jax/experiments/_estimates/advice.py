@@ -27,7 +27,7 @@ from bagua_jax.experiments.config import catalog
 from bagua_jax.network import Network
 from bagua_jax.planning.clusters import GPUS
 
-_FOUR_BITS = "blockwise(4, keep_zero=True)"
+_FOUR_BITS = "blockwise(4)"
 _MAX_DELAY = 5  # steps; the limit that the authors of Streaming DiLoCo advise
 _DELAY_COST = 0.2  # percent of loss; their bound for delays of up to 10 steps
 _ARRAYS, _MAX_ARRAY = 8, 2**30  # of the stand-in model: number, and elements of one
@@ -79,8 +79,6 @@ class Option(NamedTuple):
         """Whether one line puts it into a step; an optimizer needs more."""
         if self.bits:
             return self.bits < 16
-        if self.label == "bytegrad":  # it sets small arrays of a transformer to zero
-            return False
         return not catalog.entry(self.algorithm).placement.endswith("optimizer")
 
 
@@ -96,7 +94,7 @@ def _streaming(label: str, local_steps: int) -> Option:
     )
 
 
-_EIGHT_BITS = losses.of_our_study(0, 0.5, ", where the coarser bytegrad cost 0.5%")
+_EIGHT_BITS = losses.of_our_study(0, 0.5, ", where bytegrad(block=None) cost 0.5%")
 ALL_REDUCE = Option(baseline.NAME, loss=losses.EXACT, bits=16)
 FSDP = Option("bfloat16 FSDP", loss=losses.EXACT, bits=16, sharded=True)
 
@@ -106,8 +104,7 @@ OPTIONS = (
     Option("float32 all-reduce", "gradient_allreduce", {}, losses.EXACT, 2),
     Option("8-bit gradients", loss=_EIGHT_BITS, traffic=10, bits=8),
     Option("4-bit gradients", traffic=10, evidence=losses.FOUR_BITS, bits=4),
-    Option("bytegrad", "bytegrad", {}, losses.of_our_study(0.5, 0.5), 10),
-    Option("bytegrad, block 128", "bytegrad", {"block": 128}, _EIGHT_BITS, 10),
+    Option("bytegrad", "bytegrad", {}, _EIGHT_BITS, 10),
     Option("powersgd, rank 4", "powersgd", {"rank": 4}, None, 30),
     Option("diloco", "diloco", {"local_steps": 30}, None, 4, "diloco"),
     _streaming("streaming_diloco, 4 bits", 30),
@@ -431,10 +428,8 @@ def _during_passes(option: Option, question: Question) -> tuple[float, float]:
             baseline.sharded(kind, size, there) for kind in baseline.FSDP
         )
     else:
-        codec = compressors.blockwise(option.bits, 128, keep_zero=True)
-        weights = (
-            compressors.blockwise(8, 128, keep_zero=True) if option.sharded else codec
-        )
+        codec = compressors.blockwise(option.bits, 128)
+        weights = compressors.blockwise(8, 128) if option.sharded else codec
         gather = baseline.sharded("all-gather", size, there, weights)
         scatter = baseline.sharded("reduce-scatter", size, there, codec)
     # FSDP gathers the weights in both passes. Replicas gather the mean gradient.

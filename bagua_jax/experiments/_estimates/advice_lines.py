@@ -98,7 +98,7 @@ def _construction(option: Option, axis: str) -> str:
     """Return the call that makes an option's algorithm or compressor."""
     _, name = _function(option)
     if option.bits:
-        return f"{name}({option.bits}, 128, keep_zero=True)"
+        return f"{name}({option.bits}, 128)"
     known = catalog.parameters(option.algorithm)
     arguments = [
         f"{key}={_source(key, value)}"
@@ -154,7 +154,7 @@ def _in_the_step(option: Option) -> str:
         text += _SHARD_PARAMS
         arguments.append("shardings=shardings")
     if option.sharded:
-        codec = "exchange" if option.bits == 8 else "blockwise(8, 128, keep_zero=True)"
+        codec = "exchange" if option.bits == 8 else "blockwise(8, 128)"
         arguments.append(f"gather_weights={codec}")
     elif not option.bits:
         text += "kept = bagua_jax.exchange_state(exchange, workers, params)\n"

@@ -329,7 +329,7 @@ _LEARNING_GRID: Mapping[str, Sequence[Any]] = {
     "local_steps": (4, 16),
     "compressor": (
         "minmax_uint8",
-        "blockwise(4, keep_zero=True)",
+        "blockwise(4)",
         "sign(l1)",
         "topk(0.01)",
     ),

@@ -17,16 +17,16 @@ algorithms:
   - {name: gradient_allreduce, label: adamw}
   - {name: gradient_allreduce, label: muon, optimizer: {name: muon, learning_rate: 0.01}}
   - {name: dion, learning_rate: 0.01}
-  - bytegrad
+  - {name: bytegrad, block: null}
   - {name: powersgd, rank: 4}
   - {name: acco, learning_rate: 0.005}
   - {name: demo, label: distro, learning_rate: 0.004, topk: 32, signs: true}
   - {name: choco_sgd, compressor: sign(l1), consensus_step_size: 0.3}
   - sparta
   - {name: diloco, local_steps: 30}
-  - {name: streaming_diloco, label: streaming, local_steps: 30, fragments: 3, compressor: blockwise(4)}
+  - {name: streaming_diloco, label: streaming, local_steps: 30, fragments: 3, compressor: "blockwise(4, keep_zero=False)"}
   - {name: noloco, local_steps: 30}
-  - {name: diloco, label: muloco, local_steps: 30, compressor: "blockwise(2, 64)", plan: all_gather, memory: {decay: 0.9}, outer_learning_rate: 0.64, optimizer: {name: muon, learning_rate: 0.01}}
+  - {name: diloco, label: muloco, local_steps: 30, compressor: "blockwise(2, 64, keep_zero=False)", plan: all_gather, memory: {decay: 0.9}, outer_learning_rate: 0.64, optimizer: {name: muon, learning_rate: 0.01}}
   - {name: sparse_loco, local_steps: 30}
 sweep:
   seed: 0..2

@@ -18,7 +18,7 @@ algorithms:
   - {name: diloco, local_steps: 30, outer_momentum: 0.8}
   - {name: local_sgd, label: mean, local_steps: 30}
   - {name: sparse_loco, local_steps: 30, outer_learning_rate: 1.0}
-  - {name: streaming_diloco, label: streaming, local_steps: 30, fragments: 3, compressor: blockwise(4), outer_momentum: 0.8}
+  - {name: streaming_diloco, label: streaming, local_steps: 30, fragments: 3, compressor: "blockwise(4, keep_zero=False)", outer_momentum: 0.8}
   - {name: noloco, local_steps: 30, outer_momentum: 0.6}
   - name: gradient_allreduce
     label: muon
@@ -26,7 +26,7 @@ algorithms:
   - name: diloco
     label: muloco
     local_steps: 30
-    compressor: blockwise(2, 64)
+    compressor: blockwise(2, 64, keep_zero=False)
     plan: all_gather
     memory: {decay: 0.9}
     outer_learning_rate: 0.64
@@ -34,7 +34,7 @@ algorithms:
     optimizer: {name: muon, learning_rate: "cosine(0.01, warmup_steps=30, end=0.001)", beta: 0.95}
   - {name: demo, learning_rate: "cosine(0.002, warmup_steps=30, end=0.0002)", topk: 32, decay: 0.999}
   - {name: powersgd, rank: 4}
-  - bytegrad
+  - {name: bytegrad, block: null}
 sweep:
   seed: 0..1
   optimizer.b1: [0.0, 0.6, 0.8, 0.9, 0.95, 0.975, 0.99]

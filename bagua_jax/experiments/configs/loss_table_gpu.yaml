@@ -28,7 +28,7 @@ algorithms:
   - name: diloco
     label: muloco
     local_steps: 30
-    compressor: blockwise(2, 64)
+    compressor: blockwise(2, 64, keep_zero=False)
     plan: all_gather
     memory: {decay: 0.9}
     outer_learning_rate: 0.64

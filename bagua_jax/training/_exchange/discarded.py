@@ -239,6 +239,5 @@ class Watch:
             "for frozen parameters, but the algorithm still sends them: "
             f"{listed}. The plain step does not even compute them. Apply "
             "jax.lax.stop_gradient to these parameters inside the loss. Or use a "
-            "compressor, which leaves them out: exchange=blockwise(8, 128, "
-            "keep_zero=True)."
+            "compressor, which leaves them out: exchange=blockwise(8, 128)."
         )

@@ -306,10 +306,10 @@ def _check_ranges(exchange: Any, params: Any, caller: str) -> None:
     found = [next(filter(kind.search, small), None) for kind in _QUERIES_AND_KEYS]
     if all(found):
         warning.warn(
-            f"{caller}: bytegrad rounds all arrays of a bucket in one range. The "
+            f"{caller}: with block=None, bytegrad rounds a bucket in one range. The "
             f"gradients of a new transformer's {' and '.join(dict.fromkeys(found))} "  # type: ignore[arg-type]
             "are far smaller than the others, so most of their elements may become "
-            "zero. Pass block=128 to bytegrad, which sends 6 % more bytes."
+            "zero. Leave out block=None; the blocks send 6 % more bytes."
         )
 
 
@@ -335,13 +335,13 @@ def _check_scale(traced: gradient.Traced, caller: str) -> None:
 def _check_compressor(compressor: Any, argument: str, caller: str) -> None:
     if not isinstance(compressor, Compressor):
         raise TypeError(
-            f"{caller}: {argument} must be a compressor, such as blockwise(8, 128, "
-            f"keep_zero=True); got {type(compressor).__name__}."
+            f"{caller}: {argument} must be a compressor, such as blockwise(8, 128); "
+            f"got {type(compressor).__name__}."
         )
     name = compressor.facts.name
     cure = "Use exchange=compressed_mean(compressor, axis_name=...), with state=."
     if argument == "gather_weights":
-        cure = "Use blockwise(8, 128, keep_zero=True)."
+        cure = "Use blockwise(8, 128)."
     if compatibility.is_stateful(compressor):
         raise ValueError(
             f"{caller}: {argument} must be a stateless compressor, and {name} keeps "
@@ -461,8 +461,8 @@ def _of_algorithm(
     if not grid.has_workers(real) and sharding._is_in(state):
         return None
     codec = (
-        "A compressor follows the shardings: exchange=blockwise(8, 128, "
-        "keep_zero=True), shardings=param_shardings."
+        "A compressor follows the shardings: exchange=blockwise(8, 128), "
+        "shardings=param_shardings."
     )
     outer, wrapper = grid.axes[0], ""
     if not any(outer in axes for axes in real):

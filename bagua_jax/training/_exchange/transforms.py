@@ -179,9 +179,8 @@ class _Plan(NamedTuple):
         if not all(callable(getattr(exchange, k, None)) for k in ("init", "update")):
             raise TypeError(
                 f"{caller}: exchange must be an algorithm, such as bytegrad(axis_name="
-                f"{workers.axis_name!r}), or a compressor, such as blockwise(8, 128, "
-                f"keep_zero=True); got {exchange!r}. If it is the function itself, "
-                "call it."
+                f"{workers.axis_name!r}), or a compressor, such as blockwise(8, 128); "
+                f"got {exchange!r}. If it is the function itself, call it."
             )
 
         def init(params):
@@ -427,7 +426,7 @@ def average(
         f"{caller}: this exchange keeps state, and needs {{}}. Pass "
         "state=bagua_jax.exchange_state(exchange, workers, params), with saved= if it "
         "comes from another number of workers. Or use a compressor as the exchange, "
-        "such as blockwise(8, 128, keep_zero=True), which keeps no state."
+        "such as blockwise(8, 128), which keeps no state."
     )
     held = {name: _placed(grid, x) for name, x in held.items()}
     old = plan.from_dict(held, grid.n, lambda x: _own_row(grid, x), error)

@@ -91,8 +91,8 @@ def _of_one_model(
             "state of the optimizer, so XLA gathers them, and the step may send more "
             "than the plain one. For FSDP use bagua_jax.value_and_grad(loss_fn, "
             "workers, exchange=codec, gather_weights=codec, "
-            "shardings=param_shardings), with codec = blockwise(8, 128, "
-            "keep_zero=True) and your plain optimizer."
+            "shardings=param_shardings), with codec = blockwise(8, 128) and your "
+            "plain optimizer."
         )
 
     traced = gradient.trace(call, grid, None, complain)

@@ -18,7 +18,7 @@ from bagua_jax.training._shards import groups, states
 from bagua_jax.training._shards.groups import Group
 
 _Groups = tuple[Group, ...]
-_CODEC = "exchange=blockwise(8, 128, keep_zero=True), shardings=shardings"
+_CODEC = "exchange=blockwise(8, 128), shardings=shardings"
 
 
 def mesh_of(shardings: Any) -> Any:

@@ -48,7 +48,7 @@ HALF = {
 # Without any, `diloco` would be post-local SGD.
 OUTER = {"outer_learning_rate": 1.0, "outer_momentum": 0.3}
 PARTS = {"fragments": problem.FRAGMENTS, "mixing": problem.MIXING}
-STREAMING = PARTS | {"compressor": "blockwise(4, keep_zero=True)"}
+STREAMING = PARTS | {"compressor": "blockwise(4)"}
 STREAMING |= {"plan": "all_gather", "outer_learning_rate": 1.0, "outer_momentum": 0.0}
 # Without momentum, plain SGD is the same step, and needs no memory for one.
 EXACTLY = PARTS | {"outer_optimizer": {"name": "sgd", "learning_rate": 1.0}}
@@ -58,10 +58,10 @@ CASES = {
     "alone": Case(),
     "exact": Case("gradient_allreduce"),
     "bfloat16": Case("compressed_mean", HALF),
-    "bytegrad": Case("bytegrad"),
+    "bytegrad": Case("bytegrad", {"block": None}),
     "powersgd": Case("powersgd", {"rank": problem.RANK}),
     "fsdp": Case(fsdp=compressors.identity()),
-    "fsdp_8bit": Case(fsdp=compressors.blockwise(8, 128, keep_zero=True)),
+    "fsdp_8bit": Case(fsdp=compressors.blockwise(8, 128)),
     "diloco": Case("diloco", OUTER, local=True),
     "streaming_diloco_4bit": Case("streaming_diloco", STREAMING, local=True),
     "background_4bit": _beside(IN_4_BITS),

@@ -24,7 +24,7 @@ from benchmarks.network.gpt2 import ours, problem
 
 AXIS, ONWARD, STAY = "stage", [(0, 1)], [(0, 0), (1, 1)]
 MICRO = 4  # micro-batches of a step, with one window each
-_bits = functools.partial(compressors.blockwise, block=128, keep_zero=True)
+_bits = functools.partial(compressors.blockwise, block=128)
 
 
 class Case(NamedTuple):

@@ -12,7 +12,7 @@ import bagua_jax
 from bagua_jax import Workers, wire
 from bagua_jax.compressors import blockwise
 
-CODEC = blockwise(8, 128, keep_zero=True)
+CODEC = blockwise(8, 128)
 SHAPES = [(192, 128), (24, 77), (102,), (102,), (5,)]
 
 

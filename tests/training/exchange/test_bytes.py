@@ -20,7 +20,7 @@ from bagua_jax.compressors import blockwise, identity
 
 LINE = functools.cache(lambda: mesh_of(data=4))
 EXACT, BYTES = gradient_allreduce(axis_name="data"), bytegrad(axis_name="data")
-CODEC = blockwise(8, 128, keep_zero=True)
+CODEC = blockwise(8, 128)
 W, X = draw(0, 64, 64), 8 * draw(1, 16, 64)
 
 

@@ -32,13 +32,14 @@ from bagua_jax.algorithms import bytegrad
 from bagua_jax.compressors import blockwise, compatibility, identity
 from bagua_jax.training._per_worker import meshes
 
-CODEC = blockwise(8, 128, keep_zero=True)
+CODEC = blockwise(8, 128)
+EVEN = blockwise(8, 128, keep_zero=False)
 FSDP = {"up": P(None, "data"), "down": P(None, None, "data")}
 X = draw(4, 1024, 64)
 
 
 def rounded(vector, block=128):
-    """NumPy's version of blockwise(8, block), for a vector of whole blocks."""
+    """NumPy's version of EVEN, for a vector of whole blocks."""
     rows = np.asarray(vector, np.float64).reshape(-1, block)
     low, high = rows.min(1, keepdims=True), rows.max(1, keepdims=True)
     step = (high - low) / 255
@@ -58,7 +59,7 @@ def test_each_part_is_rounded_once_and_replicated_sums_once_more(n, is_sharded):
         (Workers.simulate(n, "data"), (w, x)),
         (Workers.on(mesh, "data"), (put(mesh, w, spec), put(mesh, x, P("data")))),
     ):
-        options = {"exchange": blockwise(8, 128), "shardings": spec}
+        options = {"exchange": EVEN, "shardings": spec}
         options["gather_weights"] = identity() if is_sharded else None
         found = as_on_gpus(bagua_jax.grad(loss_fn, workers, **options), *args)
         # A few elements lie between two levels, and float32 rounds them the other way.
@@ -121,7 +122,7 @@ def test_fsdp_sends_a_fifth_and_differentiates_at_the_rounded_weights(name):
         bagua_jax.value_and_grad,
         loss_fn,
         Workers.on(mesh, "data"),
-        gather_weights=blockwise(8, 128),
+        gather_weights=EVEN,
         shardings=FSDP if kind == AxisType.Auto else None,
     )
     with jax.set_mesh(mesh):

@@ -17,7 +17,7 @@ from bagua_jax import Workers
 from bagua_jax.algorithms import bytegrad, gradient_allreduce, local_sgd, powersgd
 from bagua_jax.compressors import blockwise
 
-CODEC = blockwise(8, 128, keep_zero=True)
+CODEC = blockwise(8, 128)
 STACK = {"a": draw(0, 3, 96, 8), "b": draw(1, 3, 8, 96), "w": draw(2, 3, 96, 96)}
 LAYER = jax.tree.map(lambda x: x[0], STACK)
 X = draw(3, 48, 96)
@@ -139,7 +139,7 @@ def test_a_step_may_be_scanned_or_mapped(wrap):
 @pytest.mark.parametrize(
     "exchange",
     [
-        bytegrad(axis_name="data", block=128),
+        bytegrad(axis_name="data"),
         bytegrad(axis_name="data", error_feedback="both"),
         powersgd(rank=1, axis_name="data", warmup_steps=0),
     ],
@@ -230,7 +230,7 @@ def test_a_chain_and_audit_name_frozen_parameters_and_the_cure_works(frozen):
     params = {name: LAYER[name] for name in ("a", "b", frozen)}
     args = put(mesh, params), put(mesh, X, P("data"))
     labels = {name: "off" if name == frozen else "on" for name in params}
-    exchange = bytegrad(axis_name="data", block=128)
+    exchange = bytegrad(axis_name="data")
 
     exact = gradient_allreduce(axis_name="data")
     freezing = optax.partition(

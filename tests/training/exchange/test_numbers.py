@@ -28,7 +28,7 @@ from bagua_jax import Workers
 from bagua_jax.algorithms import bytegrad, ef21, gradient_allreduce
 from bagua_jax.compressors import blockwise, identity, topk
 
-CODEC, EXACT = blockwise(8, 128, keep_zero=True), gradient_allreduce(axis_name="data")
+CODEC, EXACT = blockwise(8, 128), gradient_allreduce(axis_name="data")
 X = draw(4, 16, 64)
 
 
@@ -160,9 +160,10 @@ def test_bytegrad_names_the_queries_that_it_may_erase(names):
     own = lambda w, x: jnp.mean(jnp.sin(x @ w))  # noqa: E731
     loss_fn = lambda p, x: 1e-4 * own(p[names[0]], x) + own(p[names[1]], x)  # noqa: E731
     take = functools.partial(bagua_jax.grad, loss_fn, Workers.simulate(2, "data"))
-    with pytest.warns(UserWarning, match=f"{names[0]}.*Pass block=128"):
-        erased = jax.jit(take(exchange=bytegrad(axis_name="data")))(params, X)
-    kept = jax.jit(take(exchange=bytegrad(axis_name="data", block=128)))(params, X)
+    with pytest.warns(UserWarning, match=f"{names[0]}.*Leave out block=None"):
+        original = bytegrad(axis_name="data", block=None)
+        erased = jax.jit(take(exchange=original))(params, X)
+    kept = jax.jit(take(exchange=bytegrad(axis_name="data")))(params, X)
     right = jax.grad(loss_fn)(params, X)
     assert distance(kept[names[0]], right[names[0]]) < 0.05
     assert distance(erased[names[0]], right[names[0]]) > 0.5

@@ -21,7 +21,7 @@ from bagua_jax.compressors import blockwise, cast, topk
 
 EXACT = alg.gradient_allreduce(axis_name="data")
 HALF = cast("bfloat16")
-BLOCKS = blockwise(8, 128, keep_zero=True)
+BLOCKS = blockwise(8, 128)
 WIDTH = 96
 LARGE = WIDTH**2  # activations have fewer elements, and weights no fewer
 

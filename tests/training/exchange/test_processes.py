@@ -25,7 +25,7 @@ def norms(workers, place):
     def step(params, x, state):
         options = {"exchange": exchange, "state": state}
         if state is None:
-            codec = blockwise(8, 128, keep_zero=True)
+            codec = blockwise(8, 128)
             options = {"exchange": codec, "gather_weights": codec, "shardings": FSDP}
         _, grads, *new = bagua_jax.value_and_grad(deep(), workers, **options)(params, x)
         return sum((g**2).sum() for g in grads.values()), new

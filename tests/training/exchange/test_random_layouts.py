@@ -216,7 +216,7 @@ def check(seed, is_counted, platform="cpu"):
     if len(at.rows) > 1:
         exact, _ = door(identity(), gradient_allreduce)
         assert distance(exact(*args), plain(*args)) < 1e-4, described
-    small, warned = door(blockwise(8, 128, keep_zero=True), bytegrad)
+    small, warned = door(blockwise(8, 128), bytegrad)
     assert distance(small(*args), plain(*args)) < 0.05, described
     far, total = zip(
         *(count(step, mesh) for step in (plain, exact, small)), strict=True

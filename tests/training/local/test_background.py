@@ -180,7 +180,7 @@ def test_bfloat16_parameters_keep_their_small_moves(has_master):
 
 @pytest.mark.release
 def test_a_state_of_any_step_resumes_in_both_modes_and_on_fewer_workers():
-    algorithm = streaming(compressors.blockwise(8, keep_zero=True))
+    algorithm = streaming(compressors.blockwise(8))
     step, usual = make(algorithm, background=True), make(algorithm)
     fewer = [make(algorithm, (2, 1), background=b) for b in (True, False)]
     state, saved = FIRST, []

@@ -28,7 +28,7 @@ WEIGHT_SIDE = [row for row in ONE_EACH if row.placement == "weight"]
 FIRST = {"params": {"b": draw(8), "layers": draw(4, 64, 24), "w": draw(64, 80)}}
 SIZE = sum(x.size for x in jax.tree.leaves(FIRST))
 ROWS = draw(12, 24)
-CODES = compressors.blockwise(8, keep_zero=True)
+CODES = compressors.blockwise(8)
 REPEATS = "the host keeps the algorithm's state for each of a node's 2 devices"
 
 

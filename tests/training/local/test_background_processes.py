@@ -115,7 +115,7 @@ doings = [broadcast, gather, save] + [
     lambda t, state: processes.fetch(state),
     lambda t, state: jnp.sum(state["exchange"].anchor["b"]),  # nobody waits for it
 ]
-codes = bagua_jax.compressors.blockwise(4, keep_zero=True)
+codes = bagua_jax.compressors.blockwise(4)
 codes = algorithms.streaming_diloco(codes, **WHERE, fragments=2, staleness=3)
 rows, rng = np.tile(ROWS, (3, 1)), np.random.default_rng(0)
 for name, algorithm in {"exact": STREAMING, "codes": codes}.items():

@@ -16,7 +16,7 @@ checkpoint_every: 60
 optimizer: {name: muon, learning_rate: 0.01}
 algorithms:
   - {name: diloco, label: exact, local_steps: 15, outer_learning_rate: 0.8}
-  - {name: diloco, label: two-bits, local_steps: 15, outer_learning_rate: 0.64, compressor: "blockwise(2, 64)", plan: all_gather, memory: {decay: 0.9}}
+  - {name: diloco, label: two-bits, local_steps: 15, outer_learning_rate: 0.64, compressor: "blockwise(2, 64, keep_zero=False)", plan: all_gather, memory: {decay: 0.9}}
   - {name: diloco, label: adamw-inside, local_steps: 15, optimizer: {name: adamw, learning_rate: 0.005}}
 claims:
   - two-bits.eval/loss < exact.eval/loss + 0.03

@@ -69,7 +69,7 @@ cases = {
     "all-reduce": lambda: optax.chain(
         algorithms.gradient_allreduce(axis_name=AXIS), sgd
     ),
-    "8 bits": lambda: optax.chain(algorithms.bytegrad(axis_name=AXIS), sgd),
+    "8 bits": lambda: optax.chain(algorithms.bytegrad(axis_name=AXIS, block=None), sgd),
     "1 bit, feedback": lambda: optax.chain(
         algorithms.compressed_mean(
             compressors.sign("l1"), axis_name=AXIS, error_feedback="both"

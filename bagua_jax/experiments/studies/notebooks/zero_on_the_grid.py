@@ -29,7 +29,8 @@ from bagua_jax.theory import compression
 
 studies.use_style()
 sizes = studies.choose((64, 1024, 16384, 131072, 327680, 2**20), (64, 4096))
-bagua, textbook = compressors.minmax_uint8(), compressors.blockwise(8, 2**21)
+bagua = compressors.minmax_uint8()
+textbook = compressors.blockwise(8, 2**21, keep_zero=False)
 Row = studies.Row
 
 # %% [markdown]

@@ -186,7 +186,7 @@ def zero_aligned_min_max_is_contractive(effort):
 @row("A", Rule("equal", 1e-2), quick=False)
 def textbook_min_max_is_not_contractive():
     """On a grid without 0, (1, -1, 0, ...) has relative error (d - 2)/(2 255^2) > 1."""
-    textbook = compressors.blockwise(8, 2**20)
+    textbook = compressors.blockwise(8, 2**20, keep_zero=False)
 
     def predict():
         return error_bound(textbook, 200_000)

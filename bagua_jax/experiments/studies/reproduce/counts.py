@@ -67,7 +67,7 @@ class Program(NamedTuple):
 PROGRAMS: Mapping[str, Program] = {
     "allreduce": Program("gradient_allreduce", {}, hierarchical=False),
     "allreduce, hierarchical": Program("gradient_allreduce", {}),
-    "ByteGrad": Program("bytegrad", {}),
+    "ByteGrad": Program("bytegrad", {"block": None}),
     "QAdam, 8 bits": Program("qadam", {"learning_rate": 1e-3}),
     "QAdam, 1 bit": Program(
         "qadam",

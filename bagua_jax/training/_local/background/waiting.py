@@ -133,7 +133,7 @@ class Exchanges:
             f"Several exchanges took as long as {steps} steps, and their result was "
             f"needed after {delay}. To hide it, use streaming_diloco with "
             f"staleness={steps} and local_steps of at least {steps + 1} per fragment, "
-            "or send less, with a compressor such as blockwise(4, keep_zero=True). A "
+            "or send less, with a compressor such as blockwise(4). A "
             "slower worker also makes the others wait."
         )
         warning.warn(

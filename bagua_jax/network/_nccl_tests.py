@@ -98,7 +98,7 @@ def read(text: str, path: Path) -> Fit:
             if message > 0:
                 factor = float(f"{row.seconds / cost.seconds:.4g}")
                 factors.setdefault(_KINDS[test.name], {})[message] = factor
-    _warn_about_sizes(first, path)
+    _check_sizes(first, path)
     origin = (
         f"{path.name}: nccl-tests, {', '.join(test.name for test in tests)} of "
         f"{num_nodes * per_node} GPUs on {num_nodes} node{'s' * (num_nodes > 1)}"
@@ -132,17 +132,17 @@ def _fit(test: _Test, crosses: bool) -> Link:
     return Link(max(hops / k, 0.0), link.bandwidth)
 
 
-def _warn_about_sizes(test: _Test, path: Path) -> None:
+def _check_sizes(test: _Test, path: Path) -> None:
     sizes = [row.size for row in test.rows]
+    if max(sizes) < _MIN_LARGEST:
+        raise ValueError(
+            f"{path}: the largest size is {max(sizes):,.0f} bytes, so the bandwidth "
+            f"was not measured. {_RUN}"
+        )
     if min(sizes) > _MAX_SMALLEST:
         warn(
             f"{path}: the smallest size is {min(sizes):,.0f} bytes, so the latency was "
             f"not measured, and times of smaller messages are extrapolated. {_RUN}"
-        )
-    if max(sizes) < _MIN_LARGEST:
-        warn(
-            f"{path}: the largest size is {max(sizes):,.0f} bytes, so the bandwidth "
-            f"was not measured, and times of larger messages are extrapolated. {_RUN}"
         )
 
 

@@ -89,8 +89,7 @@ def load(
       ``exchanges`` and ``codecs`` of :class:`Network`.
     - ``nccl``: the constants of ``Network.nccl``, as :func:`save` writes a preset's.
 
-    If one half of a matrix is empty or zero, it is filled from the other half, with a
-    warning.
+    If one half of a matrix is empty or zero, it is filled from the other half.
 
     Args:
         name: one of ``PRESETS``, a bandwidth as for :func:`preset`, or a path.
@@ -106,8 +105,8 @@ def load(
 
     Raises:
         ValueError: if there is no such preset or file; if a field is unknown, missing
-            or out of range; if a cell is not a number; or if the file does not fit the
-            number of workers.
+            or out of range; if a cell is not a number; if a unit, the latency or the
+            bandwidth is missing; or if the file does not fit the number of workers.
         ImportError: for a YAML file, if PyYAML is not installed.
 
     Example:

@@ -13,7 +13,7 @@ from bagua_jax._internal.arguments import require
 from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
 from bagua_jax.network import _pair_rows
-from bagua_jax.network.base import GBIT, Link, Network
+from bagua_jax.network.base import Link, Network
 from bagua_jax.network.presets import NVLINK, TCP
 
 __all__ = [
@@ -106,11 +106,11 @@ def _completed(
     path: Path,
     round_trip: bool | None,
 ) -> Pairs:
-    """Add a missing unit and missing directions, and halve round trips."""
+    """Add missing directions, and halve round trips."""
     if not kind:
-        unit = _guess_unit(values, path)
-        values, kind = tabular.scaled(values, unit), unit.kind
-    values, origin = _mirrored(values, f"{path}"), path.name
+        raise _without_unit(values, path)
+    values, gaps = tabular.mirrored(values)
+    origin = path.name + f" ({gaps}; mirrored)" * bool(gaps)
     if kind == tabular.TIME:
         if round_trip is None:
             round_trip = bool(_ROUND_TRIP.search(title))
@@ -120,30 +120,23 @@ def _completed(
     return Pairs(values, names, kind, origin, cell)
 
 
-def _guess_unit(values: np.ndarray, path: Path) -> tabular.Quantity:
-    """Guess the unit of a table that states none: milliseconds, as ping prints them."""
-    largest = np.nanmax(np.where(np.eye(len(values), dtype=bool), np.nan, values))
+def _without_unit(values: np.ndarray, path: Path) -> ValueError:
     if np.isin(values[~np.isnan(values)], (0, 1)).all():
-        raise ValueError(
+        return ValueError(
             f"{path}: this is an adjacency matrix, without latencies or bandwidths. "
             "`bagua_jax.topologies.load` reads it as a topology."
         )
-    if not largest > 1:
-        raise ValueError(
-            f"{path}: the numbers have no unit, and may be seconds or milliseconds. "
-            "Write the unit into the first cell of the table, such as ms or Gbit/s."
-        )
-    warn(
-        f"{path}: the numbers have no unit and are read as milliseconds. Write the "
-        "unit into the first cell of the table, such as ms or Gbit/s."
+    return ValueError(
+        f"{path}: the numbers have no unit, and may be latencies or bandwidths. Write "
+        "the unit into the first cell of the table, such as ms or Gbit/s; with a row "
+        "for each pair, into the column's name."
     )
-    return tabular.Quantity(tabular.TIME, 1e-3)
 
 
 def from_rows(
     rows: Any, path: Path, field: str, kind: str, lines: Sequence[int]
 ) -> Pairs:
-    """Read a matrix in a YAML file; numbers without units are seconds or bytes/s.
+    """Read a matrix in a YAML file; its unit is in the cells or in the field's name.
 
     Args:
         rows: a list of lists of numbers or text with units.
@@ -173,10 +166,15 @@ def from_rows(
     ]
     values, found = tabular.numbers(cells, name, skip_diagonal=True)
     require(found in ("", kind), f"{where} must be a {kind}", found)
-    pairs = Pairs(_mirrored(values, where), (), kind, "", name)
-    return (
-        pairs if field in ("latency", "bandwidth") else _without_gaps(pairs, range(n))
-    )
+    pairs = Pairs(tabular.mirrored(values)[0], (), kind, "", name)
+    if field not in ("latency", "bandwidth"):  # its name has the unit
+        return _without_gaps(pairs, range(n))
+    if not found and np.nan_to_num(values).any():
+        example = "5 ms" if kind == tabular.TIME else "940 Mbit/s"
+        raise ValueError(
+            f"{where} has no unit. Write one in each cell, as in {example}."
+        )
+    return pairs
 
 
 def from_text(text: str, where: str, kind: str) -> Pairs:
@@ -192,17 +190,6 @@ def from_text(text: str, where: str, kind: str) -> Pairs:
     require(found == kind and value >= 0, rule, text)
     nominal = kind == tabular.RATE and re.search(r"b(it|ps|/s)", text) is not None
     return Pairs(value * (TCP if nominal else 1), (), kind, text)
-
-
-def _mirrored(values: np.ndarray, where: str) -> np.ndarray:
-    """Fill empty cells from the opposite direction, with a warning."""
-    values, done = tabular.mirrored(values)
-    if done:
-        warn(
-            f"{where}: {done}; the missing values are taken from the opposite "
-            "direction."
-        )
-    return values
 
 
 def _without_gaps(pairs: Pairs, places: Sequence[int]) -> Pairs:
@@ -231,8 +218,8 @@ def from_pairs(
     """Make a network of places, each with one or several devices.
 
     Args:
-        latency: latencies between places; ``None``: 0 s, with a warning.
-        bandwidth: bandwidths between places; ``None``: 1 Gbit/s, with a warning.
+        latency: latencies between places; ``None`` is refused.
+        bandwidth: bandwidths between places; ``None`` is refused.
         where: the file, for errors.
         nodes: place of each device, by name or number. By default each place has
             ``per_node`` devices.
@@ -241,21 +228,13 @@ def from_pairs(
         inside: the link between two devices of a place.
         common: ports, name and origin of the network.
     """
-    if bandwidth is None:
-        warn(
-            f"{where}: there are no bandwidths; 1 Gbit/s is assumed. Pass them with "
-            "load(..., bandwidth='10 Gbit/s'), or write a YAML file with `latency` and "
-            "`bandwidth`."
+    if latency is None or bandwidth is None:
+        key, value = ("bandwidth", "10 Gbit/s") if latency else ("latency", "5 ms")
+        raise ValueError(
+            f"{where}: states no {key}. Write `{key}: {value}` into a YAML file whose "
+            f"`{'latency' if latency else 'bandwidth'}:` names the table, or pass "
+            f"{key}={value!r} to network.load."
         )
-        assumed = "1 Gbit/s, assumed"
-        bandwidth = Pairs(GBIT * TCP, (), tabular.RATE, assumed)
-    if latency is None:
-        warn(
-            f"{where}: there are no latencies; 0 s is assumed. Pass them with "
-            "load(..., latency='5 ms'), or write a YAML file with `latency` and "
-            "`bandwidth`."
-        )
-        latency = Pairs(0.0, (), tabular.TIME, "0 s, assumed")
     names = list(latency.names or bandwidth.names)
     row_of = {name.casefold(): i for i, name in enumerate(bandwidth.names)}
     if latency.names and row_of:

@@ -132,11 +132,10 @@ def _iperf_report(
     if not rate > 0:
         raise ValueError(f"{path}: iperf3 received no data; run it for some seconds.")
     if latency is None:
-        warn(
-            f"{path}: there are no round-trip times, which only TCP senders on Linux "
-            "report, with --json; a latency of 0 s is assumed. To set it, write "
-            f"`between: {{latency: 5 ms, bandwidth: {rate / 1e6:.4g} MB/s}}` into a "
-            "YAML file."
+        raise ValueError(
+            f"{path}: states no latency; only TCP senders on Linux report one, with "
+            f"--json. Write `between: {{latency: 5 ms, bandwidth: {rate / 1e6:.4g} "
+            "MB/s}` into a YAML file, or pass latency='5 ms' to network.load."
         )
     words = f"{path.name}: iperf3, {connections} connection{'s' * (connections != 1)}"
-    return Report(Link(latency or 0.0, rate), None, None, words, {})
+    return Report(Link(latency, rate), None, None, words, {})

@@ -98,9 +98,10 @@ HALVES = {
 
 
 @pytest.mark.parametrize("name", HALVES)
-def test_a_triangular_table_is_mirrored_with_a_warning(name, tmp_path):
-    with pytest.warns(UserWarning, match="er half is filled; the missing values are"):
-        found = load(tmp_path, HALVES[name]).latency
+def test_a_triangular_table_is_mirrored(name, tmp_path):
+    net = load(tmp_path, HALVES[name])
+    assert "er half is filled; mirrored" in str(net)
+    found = net.latency
     assert sorted(found[np.triu_indices(3, 1)].tolist()) == [0.003, 0.004, 0.005]
     np.testing.assert_array_equal(found, found.T)
 
@@ -122,7 +123,7 @@ def test_a_triangular_table_is_mirrored_with_a_warning(name, tmp_path):
         (CLEAN.replace("4.5", "", 2), ["is empty, and so is the opposite"]),
         (excel(CLEAN).replace("4,5", "4.5", 1), ["decimal", "'4.5'"]),
         ("a;b\n0;1,234\n1,234;0\n", ["'1,234'", "write it without one"]),
-        ("a,b\n0,0.25\n0.25,0\n", ["seconds or milliseconds"]),
+        ("a,b\n0,0.25\n0.25,0\n", ["no unit"]),
         ("0,1,1\n1,0,1\n1,1,0\n", ["adjacency matrix", "topologies.load"]),
         ("1,2,3\n4,5,6\n", ["2 rows and 3 columns"]),
         ("", ["must have a table"]),
@@ -139,16 +140,26 @@ def test_the_error_for_an_invalid_table_names_the_file_and_the_cause(
     assert len(str(refused.value)) < 600
 
 
-def test_missing_information_in_a_table_warns(tmp_path):
-    """If a unit, bandwidth or latency is missing, a warning names the assumed value."""
-    with pytest.warns(UserWarning, match="no unit and are read as milliseconds"):
-        assert load(tmp_path, "a,b\n0,30\n30,0\n").latency[0, 1] == 0.03
-    with pytest.warns(UserWarning, match="no bandwidths; 1 Gbit/s is assumed"):
-        net = load(tmp_path, CLEAN, bandwidth=None)
-    assert "lab.csv (read as one way)" in str(net)
-    with pytest.warns(UserWarning, match="no latencies; 0 s is assumed"):
-        net = load(tmp_path, "Gbit/s,a,b\na,,8\nb,8,\n", bandwidth=None)
-    assert net.latency[0, 1] == 0 and net.bandwidth[0, 1] == 1e9
+def test_a_table_without_a_unit_a_bandwidth_or_a_latency_is_refused(tmp_path):
+    for text in "a,b\n0,940\n940,0\n", "from,to,speed\na,b,940\nb,c,9\na,c,94\n":
+        with pytest.raises(ValueError, match="no unit"):
+            load(tmp_path, text)
+    rows = "latency: 5 ms\nbandwidth: [[0, 940{0}], [940{0}, 0]]\n".format
+    with pytest.raises(ValueError, match="line 2: bandwidth has no unit"):
+        load(tmp_path, rows(""), "lab.yaml", bandwidth=None)
+    net = load(tmp_path, rows(" MB/s"), "lab.yaml", bandwidth=None)
+    assert net.bandwidth[0, 1] == 940e6
+    with pytest.raises(ValueError, match="states no bandwidth. Write `bandwidth: "):
+        load(tmp_path, CLEAN, bandwidth=None)
+    rates = "Gbit/s,a,b\na,,8\nb,8,\n"
+    with pytest.raises(ValueError, match="states no latency. Write `latency: "):
+        load(tmp_path, rates, bandwidth=None)
+    net = load(tmp_path, rates, bandwidth=None, latency="5 ms")
+    assert net.latency[0, 1] == 0.005 and net.bandwidth[0, 1] == 1e9
+
+
+def test_round_trips_are_halved(tmp_path):
+    assert "lab.csv (read as one way)" in str(load(tmp_path, CLEAN))
     for text, options in ((CLEAN, {"round_trip": True}), ("Ping times\n" + CLEAN, {})):
         found = load(tmp_path, text, **options).latency
         np.testing.assert_allclose(found, MS / 2e3, rtol=1e-15)
@@ -256,8 +267,8 @@ GRAPHS = {
 }
 
 
-@pytest.mark.filterwarnings("ignore:.*half is filled")
 @pytest.mark.parametrize("name", GRAPHS)
+@pytest.mark.filterwarnings("ignore:.*half is filled")
 def test_a_ring_loaded_from_csv_has_the_ring_mixing_matrix(name, tmp_path):
     (tmp_path / "graph.csv").write_text(GRAPHS[name])
     found = topologies.load(tmp_path / "graph.csv")

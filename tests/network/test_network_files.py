@@ -197,11 +197,10 @@ def test_a_large_matrix_loads_and_a_bad_entry_gives_a_short_error(tmp_path):
     assert len(str(refused.value)) < 300
 
 
-def test_a_triangular_latency_matrix_is_mirrored_with_a_warning(tmp_path):
+def test_a_triangular_latency_matrix_is_mirrored(tmp_path):
     rows = np.tril(np.full((4, 4), 0.01), -1)
     path = matrix_file(tmp_path / "net.yaml", 4, rows.tolist())
-    with pytest.warns(UserWarning, match="only the lower half is filled"):
-        np.testing.assert_array_equal(network.load(path).latency, rows + rows.T)
+    np.testing.assert_array_equal(network.load(path).latency, rows + rows.T)
 
 
 def test_the_error_for_a_bad_matrix_names_only_the_bad_entry():

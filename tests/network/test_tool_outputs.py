@@ -146,12 +146,11 @@ def test_a_column_of_cpu_time_is_not_read_as_the_time_of_the_gpus(load):
         assert load(text).bandwidth[0, 8] == pytest.approx(RATE, rel=0.01)
 
 
-@pytest.mark.parametrize(
-    ("sizes", "missing"), [(SIZES[-2:], "latency"), (SIZES[:3], "bandwidth")]
-)
-def test_a_log_of_few_sizes_says_what_it_did_not_measure(load, sizes, missing):
-    with pytest.warns(UserWarning, match=f"the {missing} was not measured"):
-        load(log("all_reduce", sizes=sizes))
+def test_a_log_of_few_sizes_says_what_it_did_not_measure(load):
+    with pytest.warns(UserWarning, match="the latency was not measured"):
+        load(log("all_reduce", sizes=SIZES[-2:]))
+    with pytest.raises(ValueError, match="the bandwidth was not measured"):
+        load(log("all_reduce", sizes=SIZES[:3]))
 
 
 def test_a_test_that_may_be_one_of_two_collectives_is_refused(load):
@@ -179,7 +178,7 @@ def test_iperf3_as_text_gives_the_received_rate(load, rows, rate):
     text = "".join(TOTAL.format(*row) for row in rows)
     net = load(text, 2, latency="2 ms")
     assert (net.latency[0, 1], net.bandwidth[0, 1]) == (2e-3, rate)
-    with pytest.warns(UserWarning, match="a latency of 0 s is assumed"):
+    with pytest.raises(ValueError, match="states no latency"):
         load(text, 2)
 
 

@@ -3,7 +3,7 @@
 The loops share no code with the package. Their clients really copy the server's model,
 train on it, and send a message. All samples of a client are equal, so the order of
 batches does not matter. At equal times, messages arrive in the order of clients, and
-before any job starts.
+jobs start after each of them.
 """
 
 import collections
@@ -192,7 +192,7 @@ def with_a_server(
 
     while True:
         while len(heap) < running and any(map(may_start, range(n))):
-            if (inbox and max_staleness == 0) or (heap and heap[0][0] == now):
+            if inbox and max_staleness == 0:
                 break
             i = next(filter(may_start, turn))
             path, batches = job(i, result.model)

@@ -43,7 +43,10 @@ def with_a_server(
     max_staleness: float = math.inf,
     max_lead: float = math.inf,
 ) -> Iterator[Update]:
-    """Yield a server's updates. At equal times, all arrivals precede all starts.
+    """Yield a server's updates.
+
+    Messages with equal times arrive in the order of workers, and jobs start after each
+    arrival. So a worker downloads the model right after its own update.
 
     A worker whose message is in the server's buffer starts no job. So the messages of
     an update come from different workers.
@@ -83,27 +86,26 @@ def with_a_server(
             begun[worker] += 1
             started += 1
         now = in_flight[0].arrival
-        while in_flight and in_flight[0].arrival == now:
-            buffer.append(heapq.heappop(in_flight))
-            if len(buffer) < first:
-                continue
-            yield Update(now, sorted(buffer, key=lambda x: x.worker), started)
-            version += 1
-            for message in buffer:
-                finishers[message.job] += 1
-                if begun[message.worker] - finished_by_all > max_lead:
-                    ahead.append(message.worker)
-                else:
-                    idle.add(message.worker)
-            buffer.clear()
-            if finishers[finished_by_all] == workers:
-                finished_by_all += 1
-                idle.update(ahead)
-                ahead.clear()
-            if (oldest := version - max_staleness) > 0:
-                idle.update(x.worker for x in in_flight if x.version < oldest)
-                in_flight = [x for x in in_flight if x.version >= oldest]
-                heapq.heapify(in_flight)
+        buffer.append(heapq.heappop(in_flight))
+        if len(buffer) < first:
+            continue
+        yield Update(now, sorted(buffer, key=lambda x: x.worker), started)
+        version += 1
+        for message in buffer:
+            finishers[message.job] += 1
+            if begun[message.worker] - finished_by_all > max_lead:
+                ahead.append(message.worker)
+            else:
+                idle.add(message.worker)
+        buffer.clear()
+        if finishers[finished_by_all] == workers:
+            finished_by_all += 1
+            idle.update(ahead)
+            ahead.clear()
+        if (oldest := version - max_staleness) > 0:
+            idle.update(x.worker for x in in_flight if x.version < oldest)
+            in_flight = [x for x in in_flight if x.version >= oldest]
+            heapq.heapify(in_flight)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -117,6 +117,8 @@ class Clock:
         trip = trips(trip)
         self.workers, self.jobs = trip.compute.shape
         self.read = np.full(trip.compute.shape, np.nan)
+        self._arrival_of: dict[tuple[int, int], int] = {}  # by worker and job, from 0
+        self._arrivals_before = np.full(trip.compute.shape, np.inf)  # each job's read
         whole = trip.compute + np.asarray(trip.down + trip.up)[:, None]
         self._job_seconds = whole.tolist()
         self._send_seconds, self._receive_seconds = trip.sending, trip.receiving
@@ -138,6 +140,8 @@ class Clock:
         self._jobs_started[worker] += 1
         departure = max(now, self._last_send + self._send_seconds)
         self._last_send = self.read[worker, job] = departure
+        if departure == now:  # otherwise it waits at the port, and its time decides
+            self._arrivals_before[worker, job] = len(self._arrival_of)
         arrival = departure + self._job_seconds[worker][job]
         heapq.heappush(self._in_flight, (arrival, worker, job))
 
@@ -153,6 +157,7 @@ class Clock:
         if now > min(by, self._end_time):
             return None
         _, worker, job = heapq.heappop(self._in_flight)
+        self._arrival_of[worker, job] = len(self._arrival_of)
         self._last_receive = now
         return now, worker, job
 

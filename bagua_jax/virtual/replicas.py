@@ -14,7 +14,6 @@ from numpy.typing import ArrayLike
 
 import bagua_jax
 from bagua_jax._internal.arguments import require, require_within
-from bagua_jax._internal.warning import warn
 from bagua_jax.topologies import Topology
 from bagua_jax.virtual.simulation import Local, Trained
 
@@ -128,8 +127,8 @@ def pairs(
         rest: mean seconds between the exchanges that a worker starts (exponentially
             distributed). By default a worker starts an exchange at the end of each
             step, and averages before it adds that step, as in the paper.
-        topology: the graph of its first step defines the neighbours. By default all
-            workers are neighbours.
+        topology: a fixed graph of the neighbours. By default all workers are
+            neighbours.
 
     References:
         Lian et al., `Asynchronous Decentralized Parallel Stochastic Gradient Descent`,
@@ -154,12 +153,12 @@ def pairs(
     if topology is not None:
         rule = f"pairs: topology must have as many workers as the trip, {n}"
         require(topology.n == n, rule, topology.n)
-        if len({*topology.steps}) > 1:
-            warn(
-                f"pairs: uses only the first of the {topology.period} graphs of "
-                f"{topology.name}, which may not connect all workers. Pass a fixed "
-                "graph, such as topologies.ring(n), or None for any pair."
-            )
+        require(
+            len({*topology.steps}) <= 1,
+            "pairs: topology must have the same graph in every step",
+            topology.name,
+            "Pass a fixed graph, such as topologies.ring(n), or None for any pair.",
+        )
         linked &= topology.mixing_matrix(0) > 0
     neighbours = [np.flatnonzero(row) for row in linked]
     # free[i] is the time at which worker i's last exchange ends.
@@ -283,15 +282,12 @@ def _from_rows(
     return Exchanges(np.array(time), kind, worker, number, group)
 
 
-def _warn_of_unreached(report: ArrayLike, events: int) -> None:
+def _require_reached(report: ArrayLike, events: int) -> None:
     if any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(report)):
         return
-    if unreached := [x for x in np.ravel(report).tolist() if not 0 <= x <= events]:
-        warn(
-            f"simulate_replicas: has {events:,} events, so it never reaches "
-            f"{unreached[:3]} of report, and gives the first models' loss there. Use "
-            "exchanges.events_by(seconds)."
-        )
+    unreached = [x for x in np.ravel(report).tolist() if not 0 <= x <= events]
+    rule = f"simulate_replicas: report must have numbers of events from 0 to {events:,}"
+    require(not unreached, rule, unreached[:3], "Use exchanges.events_by(seconds).")
 
 
 def simulate_replicas(
@@ -321,18 +317,23 @@ def simulate_replicas(
         params: the models, leaves [n, ...].
         own: other state of each worker, leaves [n, ...].
         report: numbers of events after which ``evaluate`` is called, such as
-            ``exchanges.events_by(seconds)``.
+            ``exchanges.events_by(seconds)``. A number beyond the last event is refused;
+            a traced one gives NaN.
         evaluate: models [n, ...] -> a tree of numbers.
 
     Returns:
         :class:`~bagua_jax.virtual.Trained`; ``params`` has a leading axis [n].
     """
-    _warn_of_unreached(report, len(exchanges.kind))
+    _require_reached(report, len(exchanges.kind))
     report = jnp.asarray(report, jnp.int32).reshape(-1)
     measure = evaluate or (lambda models: None)
-    losses = jax.tree.map(
-        lambda x: jnp.broadcast_to(x, (*report.shape, *jnp.shape(x))), measure(params)
-    )
+
+    def at_the_start(x):
+        is_first = (report == 0).reshape(-1, *[1] * jnp.ndim(x))
+        is_float = jnp.issubdtype(jnp.result_type(x), jnp.inexact)
+        return jnp.where(is_first, x, jnp.nan if is_float else x)
+
+    losses = jax.tree.map(at_the_start, measure(params))
     members = jnp.asarray(exchanges.members)
 
     def take(tree, i):

@@ -14,7 +14,6 @@ from numpy.typing import ArrayLike
 
 import bagua_jax
 from bagua_jax._internal.arguments import require, require_within
-from bagua_jax._internal.warning import warn
 from bagua_jax.virtual.clocks import Clock, Trips
 
 if TYPE_CHECKING:  # a run on a clock would import all of that package
@@ -263,12 +262,11 @@ def participation(
             clock.start(worker, now)
         arrived = list(iter(clock.arrive, None))
         if len(arrived) < present.sum():  # a worker has no job left
-            warn(
-                f"participation: uses only the first {len(times):,} of the mask's "
-                f"{mask.shape[1]:,} rounds, because a worker has only {clock.jobs:,} "
-                f"jobs. Pass {mask.sum(1).max():,} jobs for each."
+            raise ValueError(
+                f"participation: the {clock.jobs:,} jobs of each worker last for only "
+                f"{len(times):,} of the mask's {mask.shape[1]:,} rounds. Pass "
+                f"{mask.sum(1).max():,} jobs for each, or mask[:, :{len(times)}]."
             )
-            break
         now = arrived[-1][0]
         times.append(now)
         groups.append(arrived)
@@ -422,8 +420,11 @@ def _make_schedule(
     worker, count = worker[order], count[order]
     col = np.arange(len(row)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
     time = np.array(times)
-    # If an update and a read have the same time, the update comes first (side="right").
-    read = np.searchsorted(time, clock.read[worker, count], side="right")
+    # Of the updates at the time of a read, it has those whose messages came before it.
+    by_time = np.searchsorted(time, clock.read[worker, count], side="right")
+    last_arrivals = [clock._arrival_of[group[-1][1:]] for group in groups]
+    by_order = np.searchsorted(last_arrivals, clock._arrivals_before[worker, count])
+    read = np.minimum(by_time, by_order)
     workers, jobs_of, version = np.full((3, len(groups), sizes.max()), -1)
     workers[row, col], jobs_of[row, col], version[row, col] = worker, count, read
     weight = np.where(workers >= 0, 1 / sizes[:, None], 0).astype(np.float32)

@@ -111,7 +111,6 @@ def test_runs_of_one_program_have_their_own_links(lab, train):
     assert note in (lab.root / "table.md").read_text("utf-8")
 
 
-@pytest.mark.filterwarnings("ignore:.* at the very same time")
 def test_a_buffer_counts_the_clients_that_have_arrived(train):
     """Equally fast clients arrive in their order, two for each update."""
     arguments = {"local_steps": 1, "wait": {"first": 2}}

@@ -453,7 +453,6 @@ DOUBTED = {
         {"link": "1gbit"},
         "not those that it records",
     ),
-    "ties": (entry(SGD, 1), {"slowdown": None}, "at the very same time"),
     "untimed": ("fedbuff(local_steps=2)", UNTIMED, "no client of fedbuff is late"),
     "waits": (BAGUA | {"wait": None}, {}, "Add wait: never"),
     "size": ("fedasync", EPOCHS | {"weighting": "size"}, "size has no effect"),

@@ -79,10 +79,10 @@ def test_special_cases_match_the_synchronous_and_asynchronous_schedules(trip):
     assert_equal(virtual.quorum(trip, N), virtual.quorum(trip, N, late="drop"))
 
 
-def test_without_stragglers_asynchronous_workers_are_in_step():
+def test_without_stragglers_only_the_last_worker_of_a_buffer_reads_its_update():
     same = virtual.asynchronous(np.ones((N, 5)), buffer=N)
-    assert_equal(same, virtual.quorum(np.ones((N, 5)), N))
-    assert (same.staleness == 0).all()
+    assert same.time.tolist() == virtual.quorum(np.ones((N, 5)), N).time.tolist()
+    assert same.staleness.tolist() == [[0] * N] + [[1] * (N - 1) + [0]] * 4
 
 
 SCHEMES = {

@@ -1,7 +1,5 @@
 """Warnings for runs whose clock does less than their config suggests."""
 
-import numpy as np
-
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.runs._training import reports
 from bagua_jax.experiments.runs._training.needs import needs_of
@@ -28,14 +26,6 @@ def of(run: Run, task: Task) -> list[str]:
             f"weighting: size has no effect on {run.label}, whose updates have one "
             "client each."
         )
-    if run._timeline and run._has_late_clients:
-        pauses = np.diff(run._timeline.seconds[:: run._timeline.period])
-        if 4 * np.sum(pauses == 0) > len(pauses):
-            sentences.append(
-                f"step_seconds: many updates of {run.label} happen at the very same "
-                "time. Their clients all get the model after the last one, which "
-                "lowers the staleness. Add a random part, as in step_seconds: 1+0.01."
-            )
     if not run.algorithm._wait and catalog.late(run):
         cure = " Add wait: never." * (entry.placement == "weight")
         sentences.append(

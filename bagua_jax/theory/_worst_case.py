@@ -102,8 +102,8 @@ def worst_case(
             one needs fresh draws, and the rate then holds in expectation.
         omega: at least 0; stands for every unbiased compressor with independent draws
             and :math:`E\|C(v) - v\|^2 \le \omega \|v\|^2`, such as
-            ``randk(q, mask="private")``. The default mask of ``randk`` is covered only
-            if the method draws it for each worker, as ``compressed_sgd`` does.
+            ``randk(q, mask="private")``. A mask that all workers share is not covered.
+            If the algorithm is a partial with a compressor, that must be in the class.
             Both constants may be dicts by argument, as in ``omega={"up": 3}``.
             One number alone holds for both in ``make(learning_rate, up, down)``.
         shared_optimum: whether to assume that all losses have the same minimizer.
@@ -196,7 +196,7 @@ def worst_case(
     rates, proofs, *_ = zip(*results, strict=True)
     rates, proofs = (np.reshape(x, shape) if shape else x[0] for x in (rates, proofs))
     if any(rate for rate, _ in pairs):
-        request.warn_of_unused(codes)
+        request.require_used(codes)
     lines = [
         *_of_problems(problems),
         *request.of_compressors("rate"),

@@ -207,8 +207,8 @@ def predict(
             was seen.
 
     Warns:
-        UserWarning: if the loss is not quadratic, or if rounding may decide the result,
-            as with features of very different scales.
+        UserWarning: if the loss is not quadratic, or if the floor is NaN because
+            rounding hides it, as with features of very different scales.
 
     Example:
         >>> from bagua_jax.theory import problems

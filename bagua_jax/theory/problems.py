@@ -10,7 +10,6 @@ import numpy as np
 from jax.core import Tracer
 
 from bagua_jax._internal import arguments
-from bagua_jax._internal.warning import warn
 
 __all__ = [
     "Logistic",
@@ -306,25 +305,28 @@ class Logistic(NamedTuple):
             "or tolerance."
         )
 
-    def split(self, n: int, by_label: bool = False, seed: int = 0) -> list["Logistic"]:
-        """Split the samples among n workers, as equally as possible.
+    def split(
+        self, n: int, by_label: bool = False, seed: int = 0, *, unequal: bool = False
+    ) -> list["Logistic"]:
+        """Split the samples among n workers.
 
         Args:
             n: number of workers.
             by_label: sort by label, which is most heterogeneous; otherwise shuffle.
             seed: random seed of the order.
+            unequal: allow parts that differ by one sample. Weight each part's loss by
+                its number of samples to get the whole problem.
 
-        Warns:
-            UserWarning: if n does not divide the number of samples. The plain mean of
-                the workers' losses then has another optimum than the whole problem.
+        Raises:
+            ValueError: if n does not divide the number of samples, without ``unequal``.
         """
-        if rest := len(self.labels) % n:
-            warn(
+        if (rest := len(self.labels) % n) and not unequal:
+            raise ValueError(
                 f"Logistic.split: {len(self.labels)} samples give {n} workers unequal "
                 "parts, so the mean of their losses has another optimum than the whole "
-                "problem. Weight each part by its number of samples; or split "
-                f"Logistic(features[:-{rest}], labels[:-{rest}], l2), and use its "
-                "optimum()."
+                f"problem. Split Logistic(features[:-{rest}], labels[:-{rest}], l2) "
+                "and use its optimum(); or pass unequal=True, and weight each part by "
+                "its number of samples."
             )
         order = np.random.default_rng(seed).permutation(len(self.labels))
         if by_label:

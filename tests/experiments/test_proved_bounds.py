@@ -85,7 +85,7 @@ def proved(*runs):
 
 
 def shares(*runs):
-    """Return each metric's mean as a share of its bound, which nothing has raised."""
+    """Return each metric's mean as a share of its whole bound."""
     found = proved(*runs)
     assert not found.rounding
     return {
@@ -336,7 +336,7 @@ def test_compare_draws_a_bound_where_there_is_no_prediction(train, capsys, monke
     assert legend_of(figure) == [GD, "ef21", "theory", "proved bound"]
     said = capsys.readouterr().out
     assert said.count("Assumptions:") == said.count("(delta = 0.75)") == 1
-    assert re.search("float32 stops ef21 at .*, where the bound levels off", said)
+    assert re.search("float32 stops ef21 at .*, where the bound ends", said)
     lines = figure.axes[0].get_lines()
     named = {x.get_label(): x for x in lines}
     run, entry = named["ef21"], named["proved bound"]
@@ -345,7 +345,9 @@ def test_compare_draws_a_bound_where_there_is_no_prediction(train, capsys, monke
     assert bound.get_linewidth() != named["theory"].get_linewidth()
     due = column(runs[1].theory(proved=True), DISTANCE)
     np.testing.assert_array_equal(bound.get_ydata(), due)
-    assert (due > run.get_ydata()).all() and due[-1] < 5 * run.get_ydata()[-1]
+    measured = run.get_ydata()
+    assert len(due) < len(measured) and (due > measured[: len(due)]).all()
+    np.testing.assert_allclose(np.diff(np.log(due[:4]), 2), 0, atol=1e-3)
 
     monkeypatch.setitem(sys.modules, "cvxpy", None)
     with pytest.warns(UserWarning, match=r"(?s)has no theory: .*bagua-jax\[proofs\]"):
@@ -363,10 +365,12 @@ def test_the_config_of_the_manual_has_four_bounds(tmp_path):
         experiments.compare(runs[:1], metric="gradient_norm_sq", theory=True)
 
 
-def test_rounding_raises_a_random_bound_as_soon_as_the_run_has_stopped(train):
+def test_rounding_ends_a_random_bound_as_soon_as_the_run_has_stopped(train):
     options = {"task": "quadratic", "sharding": "label", "workers": 4, "steps": 400}
     entry = {"name": "diana", "compressor": "qsgd(4)"}
     run = train(entry, "0.2/L_max", compute="float32", eval_every=10, **options)
     found, key = proved(run), "eval/excess_loss"
     assert found.rounding[key] < 1e-11
-    assert column(run.metrics, key)[-1] <= column(found.records, key)[-1]
+    bound, measured = column(found.records, key), column(run.metrics, key)
+    assert len(bound) < len(measured) and bound[-1] < 1e-9
+    assert (np.diff(bound) < 0).all()

@@ -136,8 +136,10 @@ def test_logistic_regression_on_breast_cancer_matches_reference_values():
 
 def test_split_distributes_all_samples_over_workers():
     problem = datasets.breast_cancer()
-    with pytest.warns(UserWarning, match=r"unequal parts.*features\[:-1\]"):
-        shuffled, sorted_ = problem.split(8), problem.split(8, by_label=True)
+    with pytest.raises(ValueError, match=r"unequal parts.*features\[:-1\]"):
+        problem.split(8)
+    shuffled = problem.split(8, unequal=True)
+    sorted_ = problem.split(8, by_label=True, unequal=True)
     for parts in (shuffled, sorted_):
         assert sum(len(p.labels) for p in parts) == 569
         w = np.linspace(-1, 1, 30)

@@ -46,13 +46,54 @@ def test_every_spelling_gives_the_same_steps(mine):
     assert theory.predict(ours, PLAIN, learning_rate=0.1).rate == approx(0.64)
 
 
+LOSSES = {"smoothness": 1.0, "strong_convexity": 0.1, "learning_rate": 2 / 3.3}
+
+
 @pytest.mark.release
-def test_a_class_of_compressors_replaces_that_of_a_partial():
+def test_a_class_covers_the_compressor_of_a_partial():
     ours = partial(algorithms.ef21, compressor=compressors.topk(0.75))
-    losses = {"workers": 1, "smoothness": 1.0, "strong_convexity": 0.1}
-    with pytest.warns(UserWarning, match="replaces the partial's compressor"):
-        found = theory.worst_case(ours, **losses, learning_rate=2 / 3.3, delta=0.75)
+    found = theory.worst_case(ours, workers=1, **LOSSES, delta=0.75)
     assert found.rate == approx(0.8848, abs=1e-3)
+
+
+def with_ef21(learning_rate, compressor):
+    exchange = algorithms.ef21(compressor, axis_name="workers")
+    return optax.chain(exchange, optax.sgd(learning_rate))
+
+
+@pytest.mark.parametrize(
+    ("method", "compressor", "stated", "reason"),
+    [
+        (
+            algorithms.diana,
+            compressors.randk(0.25, mask="shared"),
+            {"omega": 3},
+            "mask",
+        ),
+        (algorithms.diana, compressors.randk(0.1, "private"), {"omega": 3}, "omega=9"),
+        (algorithms.ef21, compressors.topk(0.5), {"omega": 0.5}, "has delta=0.5"),
+        (with_ef21, compressors.topk(0.1), {"delta": 0.75}, "has delta=0.1"),
+    ],
+)
+def test_a_compressor_outside_the_class_has_no_proof(
+    method, compressor, stated, reason
+):
+    ours = partial(method, compressor=compressor)
+    given = {"workers": 4, "params": np.zeros(40, np.float32), **stated}
+    with pytest.raises(ValueError, match=f"has no proof: .*{reason}"):
+        theory.worst_case(ours, **LOSSES, **given)
+    losses = {"smoothness": 1, "initial_gap": 1, "sigma": 1, "zeta": 1}
+    with pytest.raises(ValueError, match=f"has no proof: .*{reason}"):
+        theory.nonconvex_bound(ours, learning_rate=0.01, steps=9, **losses, **given)
+
+
+def test_a_class_that_the_method_ignores_is_refused():
+    def make(rate, compressor):
+        exchange = algorithms.gradient_allreduce(axis_name="workers")
+        return optax.chain(exchange, optax.sgd(rate))
+
+    with pytest.raises(ValueError, match="omega has no effect"):
+        theory.worst_case(make, workers=2, **LOSSES, omega=3, params=np.zeros(3))
 
 
 def test_the_checks_read_the_placement(monkeypatch):

@@ -149,9 +149,16 @@ def test_a_loss_in_float32_gets_that_advice_sooner():
 
     data = A[..., :2] * [0, 1] + [1, 30], 50 + A[..., 3]
     with pytest.warns(UserWarning, match="rounding may add .* similar scales"):
-        theory.predict(
+        found = theory.predict(
             SGD, theory.from_loss(loss, A[0, 0, :2], data, 8), learning_rate=1e-4
         )
+    assert np.isnan([found.floor, found.gap]).all() and 0 < found.rate < 1
+
+
+def test_curvatures_that_rounding_cannot_resolve_are_refused():
+    problem = theory.quadratic(2, [[1e-11, 1.0], [2e-11, 2.0]])
+    with pytest.raises(ValueError, match="differ by a factor of 1e.11.*similar scales"):
+        theory.predict(SGD, problem, learning_rate=0.1)
 
 
 def test_data_in_another_form_get_their_own_advice():

@@ -152,8 +152,8 @@ class Finished(NamedTuple):
             proved: return a proved upper bound instead of a prediction. It needs the
                 extra ``proofs``, full batches, and a task with ``L_max`` and ``mu``.
                 The method may compress, as with top-k. With random draws the bound is
-                on their mean. The proof assumes exact arithmetic; if rounding stops
-                the run above it, the bound is raised to level off just above the run.
+                on their mean. The proof assumes exact arithmetic, so the bound of a
+                metric ends at the step where rounding stops it.
 
         Returns:
             Records like those of ``metrics``, on the evaluated steps: ``step`` and, if

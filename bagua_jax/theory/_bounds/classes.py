@@ -5,14 +5,11 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
-import jax.numpy as jnp
-import numpy as np
 
-from bagua_jax._internal.jaxprs import flow
-from bagua_jax.compressors import Compressor, compatibility, identity
+from bagua_jax.compressors import Compressor, identity
 from bagua_jax.theory._by_name import AXIS
 from bagua_jax.theory._derived.step import NoPredictionError
-from bagua_jax.theory._proofs import program, reading
+from bagua_jax.theory._proofs import members, program, reading
 from bagua_jax.theory._proofs.program import Compressors
 
 Replace = Callable[[str, Compressor], Compressor]
@@ -37,7 +34,8 @@ class Classes:
         self._classes: dict[tuple[str, str], Compressors] = {}
         self.assumptions: list[str] = []
         for name, (compressor, lengths) in _uses(make, model, workers).items():
-            own = self._classes[name] = _class_of(" ".join(name), compressor, lengths)
+            own = members.least_class(" ".join(name), compressor, lengths)
+            self._classes[name] = own
             if own.error:
                 self.assumptions.append(_assumption(compressor, own))
 
@@ -66,11 +64,7 @@ def _uses(
     uses = {}
 
     def watched(argument: str, compressor: Compressor) -> Compressor:
-        if compatibility.is_stateful(compressor):
-            raise NoPredictionError(
-                f"{compressor.facts.name} keeps a state, so no class of compressors "
-                "covers it. Use one without a state, such as topk"
-            )
+        members.require_stateless(compressor)
 
         def compress(key, x, state):
             name = argument, compressor.facts.name
@@ -91,39 +85,6 @@ def _uses(
             "payload only with the compressor's decompress"
         ) from error
     return uses
-
-
-def _class_of(name: str, compressor: Compressor, lengths: set[int]) -> Compressors:
-    """Return the least class that has the compressor for all lengths."""
-    facts = compressor.facts
-    if facts.range and facts.range[0] > np.finfo(np.float32).tiny:
-        raise NoPredictionError(
-            f"{facts.name} has no scale, so its facts fail for messages near "
-            f"{facts.range[0]:.0e}. Use a format with one, such as fp8, or "
-            "cast(bfloat16)"
-        )
-    if facts.unbiased and facts.omega:
-        return Compressors(name, omega=float(max(map(facts.omega, lengths))))
-    delta = float(min(map(facts.delta, lengths))) if facts.delta else 0.0
-    if not delta > 0:
-        raise NoPredictionError(
-            f"the facts of {facts.name} state neither omega nor a positive delta. Use "
-            "a compressor that has one, such as topk"
-        )
-    draws = delta < 1 and any(_draws(compressor, d) for d in lengths)
-    return Compressors(name, delta=delta, draws=draws)
-
-
-def _draws(compressor: Compressor, length: int) -> bool:
-    """Return whether the payload depends on the key."""
-    closed = jax.make_jaxpr(lambda key, x: compressor.compress(key, x, ())[0])(
-        jax.random.key(0), jax.ShapeDtypeStruct((length,), jnp.float32)
-    )
-
-    def rule(eqn, given):
-        return [any(given)] * len(eqn.outvars)
-
-    return any(flow.propagate(closed, [True, False], any, rule))
 
 
 def _assumption(compressor: Compressor, own: Compressors) -> str:

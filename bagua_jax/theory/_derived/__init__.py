@@ -35,6 +35,9 @@ Found = tuple[np.ndarray, np.ndarray | None]
 """Values, and their standard errors if they are estimates."""
 
 
+_LIMITS = [1, 2, 4, 5]  # floor, consensus, gap and gradient in the result of `_limit`
+
+
 def predictions(
     code: Code,
     rates: Sequence[float],
@@ -47,8 +50,7 @@ def predictions(
     A ``known_limit`` saves the search for the largest learning rate. In a scan, the
     rate 0 does not stand for average consensus.
     """
-    if doubt := conditioning.doubt(code, rates):  # first, as it may explain a refusal
-        warn(f"predict: {doubt}")
+    conditioning.require_resolved(code, rates)
     found = {}
     with reading("predict") as notes:
         for rate in sorted(set(rates), reverse=True):
@@ -64,8 +66,9 @@ def predictions(
             largest = math.nan, math.nan
     results = {}
     for rate, (values, errors, times) in found.items():
-        if not doubt and (doubt := conditioning.doubt_of_floor(code, rate, values[1])):
+        if doubt := conditioning.doubt_of_floor(code, rate, values[1]):
             warn(f"predict: {doubt}")
+            values[_LIMITS] = math.nan
         with enable_x64(False), _on_the_cpu(), jax.numpy_rank_promotion("allow"):
             sent = traffic.bytes_per_step(
                 lambda rate=rate: code.make(rate), code.problem.n, code.problem.d, times

@@ -9,32 +9,32 @@ from collections.abc import Sequence
 import numpy as np
 
 from bagua_jax.theory._derived.model import Code
+from bagua_jax.theory._derived.step import NoPredictionError
 
 _MAX_CONDITION = 1e7
 _MAX_CONDITION_OF_QUADRATIC = 1e10  # each of its dimensions is solved alone
 _LEAST_PROGRESS = 1e-11
 _ROUNDING = 1e-15
 _SINGLE_ROUNDING = 3e-8
-_CURE = "Give the features similar scales, as in (a - a.mean(0)) / a.std(0)."
+_CURE = "Give the features similar scales, as in (a - a.mean(0)) / a.std(0)"
 
 
-def doubt(code: Code, rates: Sequence[float]) -> str:
-    """Say why rounding may decide all results; empty if it does not."""
+def require_resolved(code: Code, rates: Sequence[float]) -> None:
+    """Refuse a problem or a learning rate for which rounding may decide all results."""
     curvatures = _curvatures(code)
     condition = curvatures.max() / curvatures.min()
     spoiled = "so rounding may spoil the floor, the rate and the stability limit."
     if condition > (_MAX_CONDITION if code.rows else _MAX_CONDITION_OF_QUADRATIC):
-        return (
+        raise NoPredictionError(
             f"the curvatures differ by a factor of {condition:.1g}, {spoiled} {_CURE}"
         )
     for rate in rates:
         if 0 < rate * curvatures.min() < _LEAST_PROGRESS:
-            return (
+            raise NoPredictionError(
                 f"the learning rate {rate:g} hardly moves the model at the curvature "
                 f"{curvatures.min():.1g}, {spoiled} Use a larger one, or scale the "
-                "features."
+                "features"
             )
-    return ""
 
 
 def doubt_of_floor(code: Code, rate: float, floor: float) -> str:
@@ -49,7 +49,7 @@ def doubt_of_floor(code: Code, rate: float, floor: float) -> str:
         return ""
     return (
         f"at the learning rate {rate:g}, rounding may add {error:.1g} to the floor of "
-        f"{floor:.2g}. {_CURE}"
+        f"{floor:.2g}, so the floor is NaN. {_CURE}."
     )
 
 

@@ -222,7 +222,7 @@ def nonconvex_bound(
         ]
     codes = [each.code for each in proofs]
     if any(rate for rate, _ in pairs):
-        request.warn_of_unused(codes)
+        request.require_used(codes)
     lines = [
         *_of_losses(losses),
         *request.of_compressors("bound"),

@@ -1,6 +1,7 @@
 """Worst-case rates that are proved from an algorithm's code.
 
 - ``request`` reads the arguments, also for ``nonconvex_bound``;
+- ``members`` decides whether a compressor is in a class;
 - ``program`` traces a step with an unknown loss and compressor, and proves it linear;
 - ``symmetry`` reduces workers that are treated alike to two;
 - ``clock`` runs the step, and proves that it repeats. It has ``coins`` for draws,

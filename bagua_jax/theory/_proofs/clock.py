@@ -36,6 +36,11 @@ SAME_KEY = (
     "not independent, as omega= assumes. Fold the step's count into the key, split it "
     "for each compression, and use bagua_jax.worker_key"
 )
+SHARED_MASK = (
+    "it compresses different vectors with the same random key, as with a shared mask, "
+    "so their errors are not independent. Give randk mask=private. In a custom step, "
+    "use a new key for each step, worker and compression"
+)
 SAME_COIN = str(
     coins.refusal("the key of its coin can occur again, so it is not fresh")
 )

@@ -14,12 +14,14 @@ import numpy as np
 
 from bagua_jax import compressors
 from bagua_jax._internal import arguments, baselines
+from bagua_jax._internal.partials import unbound
 from bagua_jax._internal.system import extras
 from bagua_jax._internal.warning import warn
+from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.compressors.text import from_text
 from bagua_jax.theory import _arguments, _by_name, _derived, _names
 from bagua_jax.theory._by_name import AXIS
-from bagua_jax.theory._proofs import reading
+from bagua_jax.theory._proofs import clock, members, reading
 from bagua_jax.theory._proofs.program import Compressors
 
 Constants = float | Mapping[str, float] | None
@@ -28,6 +30,8 @@ NEEDS_FLOAT64 = (
     "it trains in float64. Once its constants are rounded to float32, a long run "
     "leaves the optimum"
 )
+
+_SOME_LENGTH = 1024
 
 
 class Request:
@@ -47,22 +51,21 @@ class Request:
                 importlib.import_module(module)
         except ImportError as error:
             raise ImportError(extras.missing(error, caller) or str(error)) from None
-        has_class = delta is not None or omega is not None
-        replaces_compressor = has_class and "compressor" not in options
+        of_partial = _compressors_of_partial(caller, algorithm, options)
         algorithm, options = _by_name.resolve(algorithm, options)
-        if replaces_compressor and options.pop("compressor", None):
-            warn(
-                f"{caller}: the class of delta or omega replaces the partial's "
-                "compressor. The result holds for it only if it meets the assumptions."
-            )
         if params is not None and _is_for_make(caller, params, algorithm, options):
             options["params"] = params
             params = None
         self.caller = caller
         self._algorithm = algorithm
         self._model = None if params is None else _model_of(caller, params)
-        self._classes = _classes(caller, algorithm, options, delta, omega)
-        self._options = options | {x.argument: x.stand_in() for x in self._classes}
+        others = {name: x for name, x in options.items() if name not in of_partial}
+        self._members = of_partial
+        self._classes = [
+            self._with_draws(each)
+            for each in _classes(caller, algorithm, others, delta, omega)
+        ]
+        self._options = options | self._stand_ins(Compressors.stand_in)
 
     @contextlib.contextmanager
     def refusing(self) -> Iterator[None]:
@@ -72,8 +75,11 @@ class Request:
             with _derived.reading(self.caller):
                 yield
         except _derived.NoPredictionError as error:
+            reason = str(error)
+            if any(each.facts.linear for each in self._members.values()):
+                reason = reason.replace(clock.SAME_KEY, clock.SHARED_MASK)
             raise ValueError(
-                f"{self.caller}: {name!r} has no proof: {error}."
+                f"{self.caller}: {name!r} has no proof: {reason}."
             ) from error.__cause__
         except NameError as error:
             if "axis" not in str(error) or error.name:  # a misspelled variable
@@ -115,22 +121,26 @@ class Request:
         if not self._classes:
             return
         others = (
-            {x.argument: x.with_other_bytes(is_longer=yes) for x in self._classes}
+            self._stand_ins(lambda x, yes=yes: x.with_other_bytes(is_longer=yes))
             for yes in (True, False)
         )
         makes = (self._make(self._options | x, rate, momentum) for x in others)
         reading.require_same_steps(code, makes, rate, self._model)
 
-    def warn_of_unused(self, codes: Iterable[reading.Reading]) -> None:
-        """Warn of each class of compressors that no repeated step uses."""
-        steps = (step for code in codes for step in code.method.cycle)
+    def require_used(self, codes: Iterable[reading.Reading]) -> None:
+        """Refuse a class of compressors that no step of several workers uses."""
+        methods = [code.method for code in codes]
+        if methods[0].workers.n == 1:
+            return
+        steps = (step for each in methods for step in each.prefix + each.cycle)
         used = {source.compressors for step in steps for source in step.sources}
         for each in self._classes:
             if each.error and each not in used:
                 constant = "omega" if each.is_random else "delta"
-                warn(
+                raise ValueError(
                     f"{self.caller}: {constant} has no effect, because nothing is "
-                    f"compressed with the argument {each.argument}."
+                    f"compressed with the argument {each.argument}. Use that argument "
+                    f"in the method, or leave out {constant}."
                 )
 
     def of_compressors(self, result: str) -> list[str]:
@@ -150,9 +160,8 @@ class Request:
                 continue
             lines += [
                 f"{name} is unbiased (omega = {each.omega:g}): {bound}",
-                f"its draws are independent, and the {result} holds in expectation. "
-                'randk has such draws with mask="private". Some methods, such as '
-                "diana, share its default mask among all workers, and can then diverge",
+                f"each worker draws independently, and the {result} holds in "
+                "expectation. A mask that all workers share is not covered",
             ]
         return lines
 
@@ -172,6 +181,28 @@ class Request:
             f"prove it. They have the shapes {listed}"
         )
 
+    def _with_draws(self, stated: Compressors) -> Compressors:
+        """Mark a contraction as random, if the partial's compressor is."""
+        member = self._members.get(stated.argument)
+        if member is None or stated.delta is None or compatibility.is_stateful(member):
+            return stated
+        return stated._replace(draws=members.is_random(member, _SOME_LENGTH))
+
+    def _stand_ins(
+        self, make: Callable[[Compressors], Compressor]
+    ) -> dict[str, Compressor]:
+        """Return a compressor for the argument of each class."""
+        found = {}
+        for each in self._classes:
+            stand_in = make(each)
+            if member := self._members.get(each.argument):
+                has_model = self._model is not None
+                stand_in = members.instead_of(
+                    member, stand_in, each, has_model=has_model
+                )
+            found[each.argument] = stand_in
+        return found
+
     def _make(
         self, options: dict[str, Any], rate: float, momentum: float
     ) -> Callable[[], Any]:
@@ -184,6 +215,23 @@ def as_list(assumptions: Iterable[str]) -> str:
     return "\n".join(
         textwrap.fill(f"- {line}", 88, subsequent_indent="  ") for line in assumptions
     )
+
+
+def _compressors_of_partial(
+    caller: str, algorithm: Any, options: Mapping[str, Any]
+) -> dict[str, Compressor]:
+    """Return the compressors that a partial binds, and that no option replaces."""
+    function, bound = unbound(algorithm, {})
+    while isinstance(function, functools.partial):  # of a make
+        bound = function.keywords | bound
+        function = function.func
+    if isinstance(text := bound.get("compressor"), str):
+        bound["compressor"] = from_text(text, compressors.REGISTRY, caller)
+    return {
+        name: x
+        for name, x in bound.items()
+        if isinstance(x, Compressor) and name not in options
+    }
 
 
 def _refuse_baseline(caller: str, name: str) -> None:

@@ -124,7 +124,8 @@ def _bound(setting: Aligned, key: str) -> Line:
             f"{' or '.join(known)} as the metric."
         )
     recorded = [set(costs.curve(run, key)[0]) for run in setting.runs]
-    records = [x for x in proved.records if all(x["step"] in own for own in recorded)]
+    records = [x for x in proved.records if key in x]
+    records = [x for x in records if all(x["step"] in own for own in recorded)]
     return Line(
         steps=np.array([x["step"] for x in records]),
         values=np.array([x[key] for x in records]),
@@ -308,7 +309,7 @@ def notes(lines: dict[str, Line], layout: Layout) -> Iterator[str]:
         ]
         if levels:
             cure = " Use compute: float64 to see more." * (compute == "float32")
-            line = "the bound levels off" if is_proved else "the theory goes on falling"
+            line = "the bound ends" if is_proved else "the theory goes on falling"
             stops = f"Rounding to {compute} stops {' and '.join(levels)}"
             yield f"{stops}, where {line}.{cure}"
 

@@ -27,8 +27,8 @@ class Proved:
     """The bound of runs that differ in their seed.
 
     Attributes:
-        records: their mean.
-        rounding: by metric, the level at which rounding stops a run above its bound.
+        records: their mean. A metric ends where rounding stops one of the runs.
+        rounding: by metric, the level at which rounding stops a run.
         problems: the class of losses of each seed.
         assumptions: further ones, in words.
     """
@@ -51,11 +51,22 @@ def of(runs: Sequence[Result]) -> Proved:
             each.append(_of_run(done))
     stopped = {key for own in each for key in own.rounding}
     return Proved(
-        records=_theory.mean([own.records for own in each]),
+        records=_mean([own.records for own in each]),
         rounding={key: max(x.rounding.get(key, 0) for x in each) for key in stopped},
         problems=tuple(own.problems[0] for own in each),
         assumptions=tuple(dict.fromkeys(x for own in each for x in own.assumptions)),
     )
+
+
+def _mean(of_seeds: Sequence[Records]) -> Records:
+    """Average each metric at the steps where all seeds have its bound."""
+    known = [{(x["step"], key) for x in own for key in x} for own in of_seeds]
+    common = set.intersection(*known)
+    means = (
+        {key: value for key, value in x.items() if (x["step"], key) in common}
+        for x in _theory.mean(of_seeds)
+    )
+    return [x for x in means if len(x) > 1]
 
 
 def _of_run(done: Result) -> Proved:

@@ -27,11 +27,7 @@ _SHARES = [x / 10**k for k in range(4) for x in (1, 0.5, 0.2)] + [1e-4]  # of 1 
 # These parts of refusals name arguments of `worst_case`.
 _FOR_A_RUN = {
     period.SHARED: "Use one that does, such as scaffold, diana or ef21",
-    clock.SAME_KEY: (
-        "it compresses different vectors with the same random key, as with a shared "
-        "mask, so their errors are not independent. Give randk mask=private. In a "
-        "custom step, use a new key for each step, worker and compression"
-    ),
+    clock.SAME_KEY: clock.SHARED_MASK,
     clock.LAST_PHASE: "Use a constant learning rate, and a short period and warm-up",
     coins.THE_CLASS: "a compressor that is an argument of the algorithm",
     program.ONLY_THE_CLASS: (

@@ -1,8 +1,8 @@
 """Turn a bound on the distance into a run's metrics, and hold them against the run.
 
 The proof assumes exact arithmetic, and it trusts what a task and a compressor state of
-themselves. A run that rounding stops above its bound raises that bound. A run that is
-above it by more has broken an assumption, and is refused.
+themselves. A bound ends where rounding stops the run. A run that is above it by more
+has broken an assumption, and is refused.
 """
 
 import math
@@ -28,6 +28,7 @@ BROKEN = (
 # By Markov's inequality, a random distance is k times its bound at most once in k^2.
 _UNLIKELY = 10
 _IMPOSSIBLE = 1000
+_VISIBLE = 1e-3  # share of a bound from which rounding ends it
 _UNREPORTED_SHIFT = 1e-9  # a proof does not state a smaller one
 
 
@@ -37,7 +38,8 @@ def of(
     """Return the bound at the start and at a run's evaluations.
 
     ``precision`` is called only if the run is above it; see :func:`precision_of`. The
-    second result has the level at which rounding stops each metric, if it does.
+    second result has the level at which rounding stops each metric, if it does. Records
+    from that step on lack the metric.
 
     Raises:
         ValueError: if the run is above the bound by more than rounding can explain.
@@ -56,6 +58,7 @@ def of(
         excess = values ** (1 / metric.power) - roots
         is_by_chance = bound.is_random & ~_has_stopped(steps, values, bound.speed)
         is_above = excess > is_by_chance * _UNLIKELY * falling
+        end = len(steps)
         if is_above.any():
             is_explained = excess <= _rounding(
                 steps, metric, losses, bound, precision()
@@ -67,14 +70,16 @@ def of(
                     f"its {key.removeprefix('eval/')} is {values[k]:.3g} at step "
                     f"{steps[k]:,}, and the proof gives {proved:.3g}, {BROKEN}"
                 )
-            allowance = excess.max(where=is_above & is_explained, initial=0)
-            roots = roots + 2 * allowance
-            if allowance > metric.offset * losses.has_other_optimum:
-                rounding[key] = float(allowance**metric.power)
-        columns[key] = roots**metric.power
+            is_rounded = is_above & is_explained & (excess > _VISIBLE * falling)
+            if is_rounded.any():
+                end = max(1, is_rounded.argmax())
+                level = excess[is_rounded].max()
+                if level > metric.offset * losses.has_other_optimum:
+                    rounding[key] = float(level**metric.power)
+        columns[key] = roots[:end] ** metric.power
     records = [
-        {"step": step} | {key: float(x[k]) for key, x in columns.items()}
-        for k, step in enumerate(evaluated)
+        {"step": step} | {key: float(x[k]) for key, x in columns.items() if k < len(x)}
+        for k, step in enumerate([*evaluated][: max(map(len, columns.values()))])
     ]
     return records, rounding
 

@@ -30,12 +30,11 @@ CONFIG = {
     "keep_checkpoints": 1,
     "output": "runs",
     "optimizer": {"name": "sgd", "learning_rate": 0.02, "momentum": 0.5},
-    # These are the argument names of version 2ad59cb. Two of them were renamed later.
     "algorithms": [
         {"name": "slowmo", "local_steps": 2, "learning_rate": 0.02}
-        | {"slow_momentum": 0.3},
+        | {"outer_momentum": 0.3},
         {"name": "bytegrad", "error_feedback": "both"},
-        {"name": "async_model_average", "period": 1, "label": "mean"},
+        {"name": "async_model_average", "local_steps": 1, "label": "mean"},
     ],
 }
 """The config of all runs. The ``bytegrad`` run is killed before it finishes."""

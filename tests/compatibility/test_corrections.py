@@ -10,10 +10,9 @@ from compatibility import own_runs, stored_runs
 
 from bagua_jax import experiments
 from bagua_jax.experiments.config import AlgorithmConfig, OptimizerConfig, Run
-from bagua_jax.experiments.config._arguments import Arguments
 from bagua_jax.experiments.config._methods import WaitingAlgorithm
 from bagua_jax.experiments.config._waiting import Buffer
-from bagua_jax.experiments.runs._files import corrections
+from bagua_jax.experiments.runs._files import outdated
 from bagua_jax.processes import shard_files
 
 OWN = "absent:method"
@@ -28,13 +27,14 @@ def warnings_of(top: Path, version: str, name: str, arguments: dict, **fields) -
     folder = top / version / fields.pop("folder", "run")
     folder.mkdir(parents=True)
     facts = {"versions": {"bagua-jax": version, "jax": "0.10.2"}, "devices": ["cpu"]}
+    facts["format"] = 4
     for file, value in (FILES | {"environment.json": facts}).items():
         lines = 2 if file.endswith(".jsonl") else 1
         (folder / file).write_text(f"{json.dumps(value)}\n" * lines)
     algorithm = AlgorithmConfig(name, label="a", arguments=arguments)
     run = Run(**{"experiment": "a", "task": "digits"} | fields, algorithm=algorithm)
     with warnings.catch_warnings(record=True, action="always") as said:
-        corrections.warn_if_outdated(run, folder)
+        outdated.warn_of(run, folder)
     return " ".join(str(warning.message) for warning in said)
 
 
@@ -59,11 +59,9 @@ FAULTS = {
     "momentum shrank": (9, "demo", {"compressor": "sign"}, {"per_node": 2}),
     "miscompile": (9, OWN, {}, {}),
     "scaled_by_rate": (9, OWN, {}, {"resume_from": "first"}),
-    "had kept": (9, "signum", Arguments({"ties": "positive"}, earlier=["ties"]), {}),
     "too many steps": (9, "diloco", {}, ISLANDS),
     "large test set": (8, "bytegrad", {}, {"task": "mine:task"}),
     "instead of text": (8, OWN, {"graph": "ring"}, {}),
-    "no server": (8, "local_sgd", {}, {"task": "images", "participation": 1.0}),
     "too short": (8, "scaffnew", {"probability": 0.1}, {"rounds": 5}),
     "include compiling": (8, "local_sgd", {}, {"rounds": 5, "local_epochs": 1}),
     "Nesterov": (8, "bytegrad", {}, {"experiment": "qg_cifar10"}),
@@ -114,7 +112,7 @@ def test_faults_that_show_in_the_files_of_a_run(tmp_path, file, touched, untouch
         ):
             (folder / f"{name}.json").write_text(json.dumps(value))
         with warnings.catch_warnings(record=True, action="always") as said:
-            corrections.warn_if_outdated(run, folder)
+            outdated.warn_of(run, folder)
         assert len(said) == count
 
 
@@ -131,7 +129,7 @@ def test_faults_of_gpus_name_only_their_runs(tmp_path, task, compressor, words):
         facts = {"versions": {"bagua-jax": f"0.{minor}.0"}, "devices": [kind]}
         (folder / "environment.json").write_text(json.dumps(facts))
         with warnings.catch_warnings(record=True, action="always") as said:
-            corrections.warn_if_outdated(run, folder)
+            outdated.warn_of(run, folder)
         assert [words in str(x.message) for x in said] == [True] * count
 
 
@@ -166,9 +164,8 @@ CLOCKS = [
 
 @pytest.mark.parametrize(("words", "algorithm", "fields", "summary"), CLOCKS)
 def test_faults_of_the_clock_name_only_their_runs(
-    tmp_path, monkeypatch, words, algorithm, fields, summary
+    tmp_path, words, algorithm, fields, summary
 ):
-    monkeypatch.setattr(corrections, "__version__", "1.0")
     fields = {"workers": 4, "step_seconds": 1, "link": "1mbit"} | fields
     run = Run(experiment="a", task="digits", algorithm=algorithm, **fields)
     for minor, count in (13, bool(words)), (14, 0):
@@ -178,7 +175,7 @@ def test_faults_of_the_clock_name_only_their_runs(
         (folder / "environment.json").write_text(json.dumps(facts))
         (folder / "summary.json").write_text(json.dumps(summary))
         with warnings.catch_warnings(record=True, action="always") as said:
-            corrections.warn_if_outdated(run, folder)
+            outdated.warn_of(run, folder)
         assert [words in str(x.message) for x in said] == [True] * count
 
 
@@ -205,7 +202,7 @@ def test_a_checkpoint_tells_whether_updates_were_lost(tmp_path, dtype, field, is
     shard_files.write(tmp_path / "checkpoints" / "5" / "default", arrays)
     run = Run(experiment="a", task="digits", algorithm=AlgorithmConfig(OWN, label="a"))
     with warnings.catch_warnings(record=True, action="always") as said:
-        corrections.warn_if_outdated(run, tmp_path)
+        outdated.warn_of(run, tmp_path)
     assert any("16-bit" in str(x.message) for x in said) == is_named
 
 
@@ -225,7 +222,7 @@ def test_negative_labels_matter_only_for_an_accuracy(tmp_path, metric, count):
         (tmp_path / name).write_text(json.dumps(value))
     run = Run(experiment="a", task="task:task", algorithm=AlgorithmConfig("bytegrad"))
     with warnings.catch_warnings(record=True, action="always") as said:
-        corrections.warn_if_outdated(run, tmp_path)
+        outdated.warn_of(run, tmp_path)
     assert len(said) == count
 
 
@@ -245,7 +242,7 @@ PHASES = {"wire": {"bytes_per_worker": 1, "warmup_bytes_per_worker": 4}}
 def test_runs_whose_costs_lack_a_phase_are_named(
     tmp_path, monkeypatch, name, arguments, summary, is_named
 ):
-    monkeypatch.setitem(FILES, "summary.json", summary)
+    monkeypatch.setitem(FILES, "summary.json", summary | {"steps": 5})
     said = warnings_of(tmp_path, "0.10.0", name, arguments)
     assert ("left out its first steps" in said) == is_named
 

@@ -43,6 +43,8 @@ class Runs:
     def __init__(self, version: str, top: Path, capsys):
         self.version, self.top, self._capsys = version, top, capsys
         self.folder = stored_runs.unpack(HERE / version, top)
+        # The recorded config of an old release has the old names of two arguments.
+        (top / "config.yaml").write_text(yaml.safe_dump(stored_runs.CONFIG))
         self.ends = json.loads((self.folder / "ends.json").read_text())
 
     def give(self, *words: str) -> str:
@@ -203,6 +205,7 @@ algorithms:
     assert run.algorithm.arguments["sparse_vectors"] is False
     folder = tmp_path / "loco-12345678-s0"
     (folder / "copies").mkdir(parents=True)
+    (folder / "environment.json").write_text('{"versions": {"bagua-jax": "0.2.0"}}')
     written = re.sub(" *sparse_vectors: false\n", "", configs.dump(run))
     assert "sparse_vectors" not in written
     integrity.write_text(folder / "config.yaml", written)
@@ -267,7 +270,7 @@ def test_the_command_keeps_the_default_that_a_run_began_with(defaults, state):
 
 @pytest.mark.parametrize("defaults", [("b324867", "signum")], indirect=True)
 def test_a_config_that_sets_the_new_default_gets_a_run_of_its_own(defaults):
-    assert 'write ties: "alternate" in the config' in defaults.run("--no-figures")
+    assert "it keeps ties: positive" in defaults.run("--no-figures")
     config = yaml.safe_load((defaults.top / "config.yaml").read_text())
     for algorithm in config["algorithms"]:
         algorithm |= {"ties": "alternate"} if algorithm["name"] == "signum" else {}
@@ -281,9 +284,10 @@ def test_a_config_that_sets_the_new_default_gets_a_run_of_its_own(defaults):
 @pytest.mark.parametrize("defaults", [("b324867", "signum")], indirect=True)
 def test_overwrite_starts_with_the_default_of_today(defaults):
     assert "an earlier version" not in defaults.run("--overwrite", "--no-figures")
-    assert folders.read_run(defaults.folder).run.algorithm.arguments["ties"] == (
-        "alternate"
-    )
+    (folder,) = defaults.ends()
+    assert folders.read_run(folder).run.algorithm.arguments["ties"] == "alternate"
+    (old,) = experiments.load(folder.parent / folders.REPLACED)
+    assert old.settings["algorithm.ties"] == "positive"
     assert "finished before" in defaults.run("--no-figures")
 
 
@@ -334,7 +338,8 @@ def test_overwrite_moves_the_folder_aside(runs):
     aside = folder.parent / folders.REPLACED / f"{folder.name}-1"
     assert str(aside) in said and "continues" not in said
     after = {p.relative_to(aside): text for p, text in texts(aside).items()}
-    before.pop(Path(".lock"), None)
+    for files in before, after:
+        files.pop(Path(".lock"), None)
     assert after == before
     labels = [run.label for run in experiments.load(runs.folder)]
     assert sorted(labels) == ["async-mean", "bytegrad", "slowmo"]

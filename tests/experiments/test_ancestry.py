@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import bagua_jax
 from bagua_jax.experiments.runs._files import checkpoint, integrity
 
 TASK = {"task": "breast_cancer"}  # its data do not depend on the number of workers
@@ -247,7 +248,9 @@ def test_a_run_that_an_earlier_version_resumed_asks_to_be_repeated(lab, parent):
     path, key = of(lab, "child") / "ancestry.json", metrics(of(lab, "child"))[0]["run"]
     ancestors = integrity.glance(path)["ancestors"]
     integrity.write_document(path, {"ancestors": ancestors}, key)
-    assert "It repeated batches" in lab.run(*flags, output="child", **TASK)[2]
+    path = path.with_name("environment.json")
+    path.write_text(path.read_text().replace(bagua_jax.__version__, "0.5.0"))
+    assert "repeated batches" in lab.run(*flags, output="child", **TASK)[2]
     assert lab.run(*flags, "--overwrite", output="child", **TASK)[::2] == (0, "")
 
 

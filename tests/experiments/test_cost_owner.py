@@ -23,7 +23,6 @@ KEYS = re.compile(
 OTHERS = {
     "_estimates/wire.py": "prints a count of its own",
     "config/claims.py": "a claim names a key, and configs cannot import runs",
-    "runs/_files/corrections.py": "finds the faults of earlier versions",
     "studies/frontier.py": "times its own, scaled messages",
     "studies/loss_table.py": "has records of its own",
     "_catalog/survey.py": "the same",

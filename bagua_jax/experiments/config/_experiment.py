@@ -11,7 +11,6 @@ from typing import Annotated, Any
 from tyro.conf import Suppress
 from tyro.constructors import PrimitiveConstructorSpec
 
-from bagua_jax.experiments.config import _arguments
 from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._fields import (
     Default,
@@ -126,6 +125,8 @@ class Run(Conditions):
     _timeline: Timeline | None = field(
         default=None, kw_only=True, repr=False, compare=False
     )
+    # Of a stored run that keeps earlier defaults, the run that its config starts today.
+    _asked: "Run | None" = field(default=None, kw_only=True, repr=False, compare=False)
 
     @property
     def label(self) -> str:
@@ -136,16 +137,6 @@ class Run(Conditions):
     def algorithms(self) -> tuple[AlgorithmConfig, ...]:
         """The algorithm, in the same form as in :class:`ExperimentConfig`."""
         return (self.algorithm,)
-
-    @property
-    def _version(self) -> str:
-        """The version before 0.8 whose meaning a stored run keeps, or ``""``."""
-        return _arguments.of(self.algorithm.arguments).version
-
-    @property
-    def _tests_workers(self) -> bool:
-        """Whether ``participation: 1.0`` evaluates the workers, and not the server."""
-        return bool(self._version) and not self._needs_server
 
     @property
     def _buffer(self) -> Buffer | None:

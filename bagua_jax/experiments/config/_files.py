@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+from bagua_jax._internal.old_versions.runs import meanings
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import _entry_optimizers
 from bagua_jax.experiments.config._experiment import LENGTHS, ExperimentConfig, Run
@@ -76,7 +77,7 @@ def load(source: str | Path) -> ExperimentConfig:
             text = file.read(MAX_BYTES + 1).decode("utf-8")
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{source}: cannot be read: {error}.") from None
-    raw = read_yaml(text, str(source))
+    raw = meanings.today(read_yaml(text, str(source)), path)
     try:
         return parse_experiment(raw)
     except ConfigError as error:
@@ -188,6 +189,7 @@ def _fields_of(config: ExperimentConfig | Run) -> dict[str, Any]:
         del raw["eval_every"]  # it would mean 50 seconds
     raw.pop("algorithm", None)
     raw.pop("_timeline", None)
+    raw.pop("_asked", None)
     is_default = config.optimizer == OptimizerConfig()
     raw["optimizer"] = {} if is_default else optimizer_to_dict(config.optimizer)
     raw["algorithms"] = [algorithm_to_dict(a) for a in config.algorithms]

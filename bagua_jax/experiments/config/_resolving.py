@@ -5,7 +5,6 @@ import inspect
 from typing import Any
 
 from bagua_jax import compressors
-from bagua_jax._internal.old_versions import renamed_arguments
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Late
 from bagua_jax.experiments.config import (
@@ -44,7 +43,7 @@ def resolve_algorithm(
             "learning_rate and others as its arguments."
         )
     known = parameters(algorithm.name)
-    given = renamed_arguments.translate(algorithm.name, algorithm.arguments)
+    given = algorithm.arguments
     wait = _waiting.write(algorithm._wait)
     if "wait" in given and "wait" not in known:
         given = dict(given)

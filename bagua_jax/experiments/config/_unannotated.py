@@ -16,7 +16,6 @@ from bagua_jax import compressors, topologies
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import (
     AlgorithmConfig,
-    _arguments,
     _caches,
     _formulas,
     _kinds,
@@ -48,7 +47,7 @@ def kinds(
         for name, parameter in names.signature(factory).items()
         if name in given and (kind := former_kind(parameter, given[name]))
     }
-    if not candidates or _arguments.of(given).version.startswith("0.7."):
+    if not candidates:
         return candidates
     key = factory, repr(dict(given))
     if key in _built:

@@ -143,7 +143,7 @@ def _shared_prediction(
     """Predict once for all seeds, unless the data or a fixed draw depend on them."""
 
     def key(identity: dict[str, Any]) -> str:
-        return json.dumps([identity, run._version, times], default=repr)
+        return json.dumps([identity, times], default=repr)
 
     algorithm = run.identity["algorithm"] | {"seed": None}
     of_all = key(run.identity | {"seed": None, "algorithm": algorithm})

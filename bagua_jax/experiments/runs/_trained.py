@@ -136,7 +136,7 @@ class Trained:
         if run._is_by_rounds:  # the state is the server's, without an axis of workers
             return params, state
         state = _mean(state)
-        if (run._needs_server or run.participation) and not run._tests_workers:
+        if run._needs_server or run.participation:
             if server := _below(".server[0]", arrays):  # it ended inside a round
                 return server, _below(".server[1]", arrays)
             if self.is_stacked and all(len(x) == 1 for x in params.values()):

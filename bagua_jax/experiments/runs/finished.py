@@ -14,10 +14,10 @@ from bagua_jax.experiments.config.messages import RunError, unknown
 from bagua_jax.experiments.runs import _fields, _series, _undefined
 from bagua_jax.experiments.runs._accounting.base import FROM_FILE
 from bagua_jax.experiments.runs._files import (
-    corrections,
     format_1,
     integrity,
     old_names,
+    outdated,
 )
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
@@ -258,7 +258,7 @@ def read_as(run: Run, folder: Path) -> Finished | None:
             f"{folder} was finished by an earlier version, without {TIMING}. Run the "
             "same `bagua-jax async` command again to add it; nothing is trained again."
         )
-    corrections.warn_if_outdated(run, folder)
+    outdated.warn_of(run, folder)
     if run.seconds and not run._timeline:  # its config does not state the steps
         run = run.stored_in(run.folder, run.key)
         vars(run).update(steps=summary["steps"])

@@ -114,9 +114,7 @@ def doubts(run: Run, task: Task) -> list[str]:
     """Return warnings for settings that released versions accepted."""
     if run._is_by_rounds or not _server.has_server(run):
         return []
-    found = [_unfit_optimizer(run, task)]
-    if not run._tests_workers:
-        found += _unfinished_round(run), _stale_evaluation(run)
+    found = _unfit_optimizer(run, task), _unfinished_round(run), _stale_evaluation(run)
     return [sentence for sentence in found if sentence]
 
 

@@ -39,9 +39,9 @@ from bagua_jax._internal import warning
 from bagua_jax._internal.old_versions import formats
 from bagua_jax._internal.system import durable, locks, nfs, redaction, stopping
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments.config import Run, _arguments, _hashing
+from bagua_jax.experiments.config import Run, _hashing
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
-from bagua_jax.experiments.runs._files import corrections, integrity, moving
+from bagua_jax.experiments.runs._files import integrity, moving, outdated
 from bagua_jax.experiments.runs._files.integrity import (
     CONFIG,
     COPIES,
@@ -97,26 +97,20 @@ class Stored(NamedTuple):
     Attributes:
         run: the run, with all arguments that its algorithm has in this version, and
             with its folder and key on disk.
-        asked: the run that the same config describes in this version. It differs from
-            ``run`` if the default of an argument has changed.
         number: version number of the folder's file format.
         fault: description of the damage in the config, if its second copy was read
             instead.
     """
 
     run: Run
-    asked: Run
     number: int
     fault: str = ""
 
 
 def write_config(folder: Path, run: Run) -> None:
     """Write the config of a run, with the key that identifies the run's records."""
-    from bagua_jax.experiments.runs._files import meanings
-
-    text = configs.dump(run) + meanings.comments(run)
     stamp = f"# bagua-jax {formats.stamp()['version']}, format {formats.FORMAT}"
-    text += f"{stamp}, run {run.key}\n"
+    text = f"{configs.dump(run)}{stamp}, run {run.key}\n"
     for place in (folder / COPIES / CONFIG, folder / CONFIG):
         integrity.write_text(place, text)
 
@@ -145,11 +139,10 @@ def read_run(folder: Path) -> Stored | None:
         _warn_no_checksums(folder.parent)
     else:
         path, stamp, fault = _find_intact_config(folder)
-    run, asked, raw = meanings.today(path)
-    key = configs.key_of(raw.identity)  # formats 1 and 2 do not store it
-    if stamp:
-        number, key = int(stamp[2]), stamp[3]
-    return Stored(run.stored_in(folder, key), asked, number, fault)
+    run = meanings.read(path)
+    number = int(stamp[2]) if stamp else number
+    key = stamp[3] if stamp else meanings.key_as_written(path)
+    return Stored(run.stored_in(folder, key), number, fault)
 
 
 @functools.cache
@@ -191,8 +184,8 @@ def find(run: Run, folder: Path | None = None) -> Run:
 
     Two configs describe the same run if they are equal after all arguments are filled
     in, with the names of this version. So a run is found even if a later version added
-    or renamed arguments of its algorithm. If a default has changed, the run continues
-    with the old default, unless its config sets that argument.
+    or renamed arguments of its algorithm. If a default has changed, and only a run
+    with the old default is stored, that one is found; its ``_asked`` is the given run.
 
     Args:
         run: the run.
@@ -204,7 +197,6 @@ def find(run: Run, folder: Path | None = None) -> Run:
         folder.
     """
     from bagua_jax.experiments.config import catalog
-    from bagua_jax.experiments.runs._files import meanings
 
     nfs.refresh(folder or run.folder)
     if folder is None:
@@ -213,40 +205,43 @@ def find(run: Run, folder: Path | None = None) -> Run:
     else:
         run, places = run.stored_in(folder, run.key), [folder]
     accepted = str([*catalog.parameters(run.algorithm.name).values()])
-    best, progress = run, -1.0
-    if folder is None and not run.folder.exists():
-        best = _unreadable_of_0_8(run, accepted) or run
+    found = []
     for place in places:
-        found = _try_read_run(place, accepted)
-        if found is None or _newest_saved_step(place) <= progress:
-            continue
-        if _is_stored_as(run, found):
-            best, progress = found.run, _newest_saved_step(place)
-        if progress == math.inf:
-            break
-    run = meanings.as_in(*meanings.of(best), run)
-    return run.stored_in(best.folder, best.key)
+        stored = _try_read_run(place, accepted)
+        if same := _as_stored(run, stored.run) if stored else _by_name(run, place):
+            is_as_asked = same._asked is run._asked
+            found.append(((is_as_asked, _newest_saved_step(place)), same))
+            if found[-1][0] == (True, math.inf):
+                break
+    return max(found, key=lambda pair: pair[0])[1] if found else run
 
 
-def _unreadable_of_0_8(run: Run, accepted: str) -> Run | None:
-    """Find a folder by the name that 0.8 gave it, if its config is damaged or newer."""
-    name = _hashing.folder_name(run.label, run.identity, of_0_8=True)
-    folder = run.folder.with_name(name)
-    if not (folder / METRICS).exists() or _try_read_run(folder, accepted):
+def _as_stored(run: Run, stored: Run) -> Run | None:
+    """Give a run the folder, key and defaults of a stored one, if it is that run."""
+    from bagua_jax.experiments.runs._files import meanings
+
+    if not meanings.are_same(run, stored):
+        earlier = meanings.earlier(run, stored.folder)
+        if not (same := [x for x in earlier if meanings.are_same(x, stored)]):
+            return None
+        run = same[0]
+    return run.stored_in(stored.folder, stored.key)
+
+
+def _by_name(run: Run, folder: Path) -> Run | None:
+    """Recognize a run by the name of its folder, if its config is damaged or newer."""
+    from bagua_jax.experiments.runs._files import meanings
+
+    if not (folder / METRICS).exists():
         return None
-    key = configs.key_of(_hashing.hashed(run.identity, of_0_8=True))
-    return run.stored_in(folder, key)
-
-
-def _is_stored_as(run: Run, found: Stored) -> bool:
-    """Return whether a stored run is the given one, perhaps with earlier defaults."""
-    if run.taking != found.run.taking:  # participation 1 and 1.0 are equal numbers
-        return False
-    given = _arguments.of(run.algorithm.arguments).given
-    earlier = _arguments.of(found.run.algorithm.arguments).earlier
-    return run.identity == found.run.identity or (
-        run.identity == found.asked.identity and given.isdisjoint(earlier)
-    )
+    earlier = meanings.earlier(run, folder)
+    for meant in *earlier, run:
+        for of_0_8 in False, True:
+            name = _hashing.folder_name(run.label, meant.identity, of_0_8=of_0_8)
+            if name == folder.name:
+                key = configs.key_of(_hashing.hashed(meant.identity, of_0_8=of_0_8))
+                return (earlier or [run])[0].stored_in(folder, key)
+    return None
 
 
 def is_named_after(run: Run, folder: Path) -> bool:
@@ -376,19 +371,14 @@ def opened(
             write_json(folder / "environment.json", facts)
         write_config(folder, run)
         return run
-    if not _is_stored_as(run, found):
+    if (same := _as_stored(run, found.run)) is None:
         raise RunError(f"{folder / CONFIG} belongs to another run. {AGAIN}")
-    corrections.warn_if_outdated(run, folder)
-    version, earlier = meanings.of(found.run)
-    run = meanings.as_in(version, earlier, run).stored_in(folder, found.run.key)
-    if earlier:
-        then, now = (
-            ", ".join(f"{k}: {json.dumps(x.algorithm.arguments[k])}" for k in earlier)
-            for x in (found.run, found.asked)
-        )
+    run = same
+    outdated.warn_of(run, folder)
+    if kept := meanings.kept_in_words(run):
         say(
-            f"an earlier version began this run, so it keeps {then}. For a run with "
-            f"today's default, write {now} in the config."
+            f"an earlier version began this run, so it keeps {kept}. --overwrite "
+            "starts it again with today's defaults."
         )
     if found.number == 1:
         format_1.seal(run, folder)
@@ -493,8 +483,7 @@ class RunFolder:
     Args:
         run: the run.
         console: prints the messages that also go to the log.
-        afresh: whether the run will start again, and so takes no defaults from a stored
-            run.
+        afresh: whether the run will start again, and so takes no stored key.
 
     Attributes:
         run: the run, with its folder and key on disk.
@@ -504,16 +493,36 @@ class RunFolder:
     def __init__(self, run: Run, console: "Console", *, afresh: bool = False):
         from bagua_jax.experiments.runs._files import meanings
 
-        def look() -> tuple[str, str, tuple[str, dict[str, Any]]]:
+        def look() -> tuple[str, str, dict[str, Any]]:
             found = find(run)
-            begun = run if afresh else found
-            return str(found.folder), begun.key, meanings.of(begun)
+            key = run.key if afresh else found.key
+            return str(found.folder), key, meanings.kept(found)
 
-        path, key, (version, earlier) = bagua_jax.processes.from_first(look)
+        path, key, kept = bagua_jax.processes.from_first(look)
         self.path, self._console = Path(path), console
         if afresh or not (self.path / SUMMARY).exists():
             stopping.require_no_request()
-        self.run = meanings.as_in(version, earlier, run).stored_in(self.path, key)
+        self.run = meanings.keeping(kept, run).stored_in(self.path, key)
+
+    def drop_earlier_defaults(self) -> None:
+        """Move a run with earlier defaults to ``replaced``, and turn to today's run."""
+        from bagua_jax.experiments.runs import _clock
+        from bagua_jax.experiments.runs._files import meanings
+
+        if self.run._asked is None:
+            return
+
+        def put_away() -> str:
+            with locked(self.path):
+                return str(put_aside(self.path))
+
+        aside = bagua_jax.processes.from_first(put_away, RunError)
+        self._console.print(
+            f"{self.run.label}: moved the earlier run in {self.path} to {aside}",
+            soft_wrap=True,
+        )
+        self.run = _clock.timed(meanings.as_new(self.run))
+        self.path = self.run.folder
 
     def enter(
         self, stack: contextlib.ExitStack, *, overwrite: bool

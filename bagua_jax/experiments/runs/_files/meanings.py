@@ -1,147 +1,116 @@
-"""A stored run keeps the meaning that its config had in the version that trained it.
+"""Read a stored config, and find out which config of today has asked for that run.
 
-Comments in the config keep that knowledge once this version has written to the folder.
+A stored run has all its arguments, also those whose defaults have changed since
+(``_internal/old_versions/runs/meanings.py``).
 """
 
 import contextlib
 import dataclasses
-import re
-import warnings
+import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from bagua_jax.averaging import choose_plan
-from bagua_jax.compressors.compatibility import has_no_scale
+from bagua_jax._internal.old_versions.runs import meanings
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments.config import AlgorithmConfig, Run, _arguments, catalog
-from bagua_jax.experiments.config.messages import ConfigError, RunError
-from bagua_jax.experiments.runs._files import checkpoint, integrity
+from bagua_jax.experiments.config import Run, _arguments, catalog
+from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.config.strict_yaml import read_call_text
 
-_DEFAULTS = "# defaults of an earlier version: "
-_VERSION = "# has the meaning of version: "
-_FROZEN_VARIANCE = "qadam", "one_bit_adam", "one_bit_lamb", "zero_one_adam"
+_FIELDS = "task", "participation"  # of the config, those that an old meaning may change
 
 
-def comments(run: Run) -> str:
-    """Return the lines that :func:`today` needs below the config of a run."""
-    arguments = _arguments.of(run.algorithm.arguments)
-    facts = {_DEFAULTS: " ".join(arguments.earlier), _VERSION: arguments.version}
-    return "".join(f"{start}{fact}\n" for start, fact in facts.items() if fact)
-
-
-def _comment(text: str, start: str) -> str:
-    line = re.search(f"^{start}(.*)$", text, re.MULTILINE)
-    return line[1] if line else ""
-
-
-def _trained_before_0_8(folder: Path) -> str:
-    """Return the version that took a run's last saved step, if that is before 0.8.
-
-    The config does not tell: version 0.8 wrote it again whenever it opened the folder.
-    """
-    steps = checkpoint.complete_steps(folder / "checkpoints")
-    seals = (folder / "checkpoints" / str(step) / "seal.json" for step in steps)
-    for path in (*seals, folder / integrity.SUMMARY):
-        with contextlib.suppress(RunError, OSError):  # reported where it is needed
-            if (stamp := integrity.read_stamp(path)) is not None:
-                is_older = stamp.get("format", 2) <= 4
-                return stamp.get("version", "0.2.0") if is_older else ""
-    return ""
-
-
-def today(path: Path) -> tuple[Run, Run, Run]:
-    """Read the config of a run of any version.
+def read(path: Path) -> Run:
+    """Read the config of a run, with all arguments.
 
     New arguments get their defaults. If this version does not have the algorithm, or
-    the algorithm no longer accepts the arguments, the run is returned as written.
-
-    Returns:
-        Three runs: the run with all arguments, named as in this version; the run that
-        the same config describes in this version, which differs if a default has
-        changed; and the run as written.
+    the algorithm does not accept the arguments, the run is returned as written.
 
     Raises:
         ConfigError: if the file is not the config of a single run.
     """
     config = configs.load(path)
-    raw = configs.only_run(config, path)
-
-    def read(arguments: Mapping[str, Any]) -> Run:
-        try:
-            algorithm = dataclasses.replace(raw.algorithm, arguments=arguments)
-            own = None if not catalog.uses_optimizer(algorithm) else raw.optimizer
-            algorithm = dataclasses.replace(algorithm, optimizer=own)
-            return catalog.written_out(algorithm, config)
-        except ConfigError:
-            return raw
-
-    text = path.read_text("utf-8")
-    folder = path.parent.parent if path.parent.name == integrity.COPIES else path.parent
-    version = _comment(text, _VERSION) or _trained_before_0_8(folder)
-    written = dict(raw.algorithm.arguments)
-    if version and raw.algorithm.name in _FROZEN_VARIANCE:
-        written.pop("revise_variance", None)  # 0.8 wrote its own default there
-    with warnings.catch_warnings():  # old files may use old names
-        warnings.simplefilter("ignore", DeprecationWarning)
-        legacy = _legacy_defaults(raw.algorithm)
-        earlier = {*legacy} - {*written} | {*_comment(text, _DEFAULTS).split()}
-        run = read({**legacy, **written})
-        if run is raw:
-            return run, run, raw
-        given = {k: v for k, v in written.items() if k not in earlier}
-        asked = read(given) if earlier else run
-    defaults = {name: run.algorithm.arguments[name] for name in earlier}
-    return as_in(version, defaults, run if asked is raw else asked), asked, raw
+    written = configs.only_run(config, path)
+    try:
+        own = written.optimizer if catalog.uses_optimizer(written.algorithm) else None
+        algorithm = dataclasses.replace(written.algorithm, optimizer=own)
+        return catalog.written_out(algorithm, config)
+    except ConfigError:
+        return written
 
 
-def of(run: Run) -> tuple[str, dict[str, Any]]:
-    """Return the version whose meaning a run keeps, and its earlier defaults."""
+def key_as_written(path: Path) -> str:
+    """Return the key of a run whose config does not state it."""
+    config = configs.parse_experiment(configs.read_yaml(path.read_text("utf-8")))
+    return configs.key_of(configs.only_run(config, path).identity)
+
+
+def are_same(a: Run, b: Run) -> bool:
+    """Return whether two runs have equal settings, however their calls are spelled."""
+    if a.taking != b.taking:  # participation 1 and 1.0 are equal numbers
+        return False
+    return _is_equal(a.identity, b.identity)
+
+
+def _is_equal(a: Any, b: Any) -> bool:
+    if a == b:
+        return True
+    if isinstance(a, dict) and isinstance(b, dict):
+        return a.keys() == b.keys() and all(_is_equal(a[k], b[k]) for k in a)
+    if isinstance(a, str) and isinstance(b, str) and a[-1:] == b[-1:] == ")":
+        with contextlib.suppress(ConfigError):
+            call = read_call_text(a)
+            return call is not None and _is_equal(call, read_call_text(b))
+    return False
+
+
+def earlier(run: Run, folder: Path) -> list[Run]:
+    """List what a run's config meant when the run in a folder began, if it differs."""
     arguments = _arguments.of(run.algorithm.arguments)
-    return arguments.version, {name: arguments[name] for name in arguments.earlier}
+    entry = {"name": run.algorithm.name, **arguments}
+    config = {**run.identity, "algorithms": [entry]}
+    unset = arguments.keys() - arguments.given
+    found = []
+    for version in meanings.earlier_versions(folder):
+        then = meanings.as_in(version, config, unset)
+        (old,) = then["algorithms"]
+        fields = {k: then.get(k) for k in _FIELDS if then.get(k) != config.get(k)}
+        others = {k: x for k, x in old.items() if x != entry.get(k)}
+        if fields or others:
+            found.append(keeping(fields | {"arguments": others}, run))
+    return found
 
 
-def as_in(version: str, defaults: Mapping[str, Any], run: Run) -> Run:
-    """Give a run the meaning that :func:`of` has returned."""
-    if not (version or defaults):
+def kept(run: Run) -> dict[str, Any]:
+    """Return the settings that a stored run has instead of its config's, as JSON."""
+    if (asked := run._asked) is None:
+        return {}
+    then, now = run.algorithm.arguments, asked.algorithm.arguments
+    fields = {k: x for k in _FIELDS if (x := getattr(run, k)) != getattr(asked, k)}
+    return fields | {"arguments": {k: x for k, x in then.items() if x != now.get(k)}}
+
+
+def keeping(settings: Mapping[str, Any], run: Run) -> Run:
+    """Give a run the settings that :func:`kept` has returned."""
+    if not settings:
         return run
-    now = _arguments.of(run.algorithm.arguments)
-    then = _arguments.Arguments({**now, **defaults}, now.given, defaults, now.computed)
-    then.version = version
-    then.asked = now if now.asked is None else now.asked
-    return _with_arguments(run, then)
+    arguments = _arguments.of(run.algorithm.arguments).copy()
+    arguments.update(settings["arguments"])
+    algorithm = dataclasses.replace(run.algorithm, arguments=arguments)
+    fields = {k: settings[k] for k in _FIELDS if k in settings}
+    return dataclasses.replace(run, **fields, algorithm=algorithm, _asked=as_new(run))
 
 
 def as_new(run: Run) -> Run:
-    """Return the run that the same config starts today, with its own folder and key."""
-    own = _arguments.of(run.algorithm.arguments)
-    return _with_arguments(run, own if own.asked is None else own.asked)
+    """Return the run that the same config starts today, with its own folder."""
+    return dataclasses.replace(run._asked) if run._asked else run
 
 
-def _with_arguments(run: Run, arguments: Mapping[str, Any]) -> Run:
-    algorithm = dataclasses.replace(run.algorithm, arguments=arguments)
-    return dataclasses.replace(run, algorithm=algorithm)
-
-
-def _legacy_defaults(algorithm: AlgorithmConfig) -> Mapping[str, Any]:
-    """Return values for new arguments whose defaults differ from the old behavior.
-
-    In earlier versions, DiLoCo with a compressor always used a ScatterReduce with error
-    feedback at both ends, SparseLoCo treated vectors like matrices, tied votes were
-    always +1, and a frozen variance was never revised.
-    """
-    own = algorithm.arguments
-    if algorithm.name in _FROZEN_VARIANCE:
-        return {"revise_variance": False}
-    if algorithm.name == "sparse_loco":
-        return {"sparse_vectors": True}
-    if algorithm.name in ("signum", "distributed_lion"):
-        return {"ties": "positive"}
-    is_diloco = algorithm.name in ("diloco", "streaming_diloco")
-    if not is_diloco or not own.get("compressor") or "error_feedback" in own:
-        return {}
-    codec = catalog.compressor(own["compressor"])
-    may_lack_feedback = codec.facts.unbiased or has_no_scale(codec)
-    if choose_plan(codec) == "scatter_reduce" and not may_lack_feedback:
-        return {}
-    return {"plan": "scatter_reduce", "error_feedback": "both"}
+def kept_in_words(run: Run) -> str:
+    """Write the settings of :func:`kept` as in a config; empty if there are none."""
+    settings = kept(run)
+    settings |= settings.pop("arguments", {})
+    return ", ".join(
+        f"{name}: {x if isinstance(x, str) else json.dumps(x)}"
+        for name, x in settings.items()
+    )

@@ -31,14 +31,13 @@ def of(run: Run) -> list[Run]:
         with contextlib.suppress(ConfigError, RunError, OSError):
             stored = folders.read_run(place)
             begun_in = integrity.glance(place / "environment.json").get("format", 0)
-            if stored and begun_in >= _FIRST_FORMAT and _are_alike(stored.run, run):
+            if (
+                stored
+                and begun_in >= _FIRST_FORMAT
+                and meanings.are_same(stored.run, run)
+            ):
                 twins.append(stored.run)
     return twins
-
-
-def _are_alike(a: Run, b: Run) -> bool:
-    is_alike = a.identity == b.identity and a.taking == b.taking  # as in folders.find
-    return is_alike and meanings.of(a) == meanings.of(b)
 
 
 def has_progress(folder: Path) -> bool:

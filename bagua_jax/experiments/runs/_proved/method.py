@@ -62,7 +62,7 @@ def bound_of(run: Run, task: Task, batches: Feed, losses: Losses) -> proof.Bound
         algorithm = identity["algorithm"] | {"seed": None}
         identity = identity | {"seed": None, "algorithm": algorithm}
     numbers = _building.evaluate(run)[1], losses.problems, losses.start
-    key = json.dumps([identity, run._version, numbers], default=repr)
+    key = json.dumps([identity, numbers], default=repr)
     if key not in _known:
         _known[key] = _search(_building.evaluate(run)[0], task, batches, losses)
     return _known[key]

@@ -181,7 +181,7 @@ def changes(run: Run) -> str:
 
 def _before(run: Run) -> Before:
     record = _record(run.folder, run.key)
-    if began_with_two_counters(run):  # it ends as it began
+    if run.resume_from and record and "counter" not in record:  # it ends as it began
         return Before()
     steps = sum(ancestor["step"] for ancestor in record.get("ancestors", []))
     return Before(record.get("counter", 0), steps)
@@ -192,23 +192,6 @@ def _counter(run: Run) -> int:
     record = _record(run.folder, run.key) if run.resume_from else {}
     steps = sum(ancestor["step"] for ancestor in record.get("ancestors", []))
     return record.get("counter", steps)
-
-
-def began_with_two_counters(run: Run) -> bool:
-    """Return whether a version before 0.6 began a run that has ``resume_from``.
-
-    Such a run repeats its ancestor's batches, and its schedule ends too early.
-
-    Warns:
-        UserWarning: if so.
-    """
-    record = _record(run.folder, run.key) if run.resume_from else {}
-    if is_old := bool(record) and "counter" not in record:
-        warning.warn(
-            f"resume_from: an earlier version began {run.folder}. It repeated batches, "
-            "and a schedule ended too early. --overwrite runs it again."
-        )
-    return is_old
 
 
 def _warn_of_the_rate(run: Run, source: Run, counter: int) -> None:

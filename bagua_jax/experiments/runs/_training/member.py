@@ -202,8 +202,6 @@ class Member:
         """Return the parameters and the workers' model states to evaluate."""
         if self.population is None:
             return evaluation.judged_params(state), model_state(state)
-        if self.run._tests_workers:
-            return evaluation.judged_params(state.cohort), model_state(state.cohort)
         params, model = self.population.model(state)  # the server is the only worker
         if not program.stacked:
             params = evaluation.judged_params(state.cohort)

@@ -51,7 +51,7 @@ def needs_of(run: Run, task: Task) -> Needs:
     """
     if not (names.is_own(run.algorithm.name) or run._is_by_size):
         return Needs()  # a step has all that ours need, and a trace takes time
-    options = {**run.algorithm.arguments, "seed": None}, run._version
+    options = {**run.algorithm.arguments, "seed": None}
     factory = catalog.entry(run.algorithm.name).factory
     key = factory, task.init, repr(options), run.shape, run.taking, run._is_by_size
     if key not in _known:

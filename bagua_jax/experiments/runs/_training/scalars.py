@@ -45,7 +45,7 @@ def differing(runs: Sequence[Run]) -> list[Place]:
 
 def kind(run: Run) -> str:
     """Return a key; runs with equal keys differ only in their numbers."""
-    return json.dumps([run._version, _constants(run)], sort_keys=True, default=repr)
+    return json.dumps(_constants(run), sort_keys=True, default=repr)
 
 
 def differing_constants(runs: Sequence[Run]) -> list[str]:

@@ -152,7 +152,7 @@ def _program(
     """Digest all but data and devices; the numbers at ``places`` are inputs."""
     shapes = _layout((inputs.batch, test))
     shared = task.init, shapes, run.compute, run.accumulate, jax.enable_x64.value
-    setting = digests.of_values(run.identity, run._version, places, _layout(inputs))
+    setting = digests.of_values(run.identity, places, _layout(inputs))
     if shared not in _tasks:
         _tasks[shared] = _of_task(run, task, inputs.batch, test)
     if (shared, setting) not in _programs:

@@ -1,0 +1,219 @@
+"""The fields of a stored run that a row of :mod:`.corrections` can ask about.
+
+=================================  ====================================================
+field                              value
+=================================  ====================================================
+``task``, ``workers``, ...         a field of the config; ``None`` if it is left out
+``algorithm.name``, ``.block``     a part of a field, also of ``optimizer``
+``summary.wire``, ...              an entry of ``summary.json``, at any depth
+``environment.versions.jax``, ...  an entry of ``environment.json``
+``table.features``, ...            an entry of any other JSON file of the folder
+a name in :data:`DERIVED`          the result of that function
+=================================  ====================================================
+"""
+
+import functools
+import re
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from bagua_jax._internal.old_versions.runs import files, meanings
+
+_PERMUTE = "collective-permute"
+
+
+class Facts:
+    """The fields of one run, by name; a missing one is ``None``.
+
+    Args:
+        folder: its folder.
+        config: its settings, with one mapping under ``algorithm``.
+    """
+
+    def __init__(self, folder: Path, config: Mapping[str, Any]):
+        self.folder = folder
+        self._tops = dict(config)
+
+    def __getitem__(self, field: str) -> Any:
+        top, *below = field.split(".")
+        if top in DERIVED:
+            return DERIVED[top](self)
+        if below and top not in self._tops:
+            self._tops[top] = files.document(self.folder / f"{top}.json")
+        value = self._tops.get(top)
+        for key in below:
+            value = value.get(key) if isinstance(value, Mapping) else None
+        return value
+
+
+DERIVED: dict[str, Callable[[Facts], Any]] = {}
+
+
+def _derived(function: Callable[[Facts], Any]) -> None:
+    DERIVED[function.__name__] = function
+
+
+# --- the config and the folder ---
+
+
+@_derived
+def place(run: Facts) -> str:
+    """The last two parts of the folder's path, as they were before ``replaced``."""
+    parts = [x for x in run.folder.absolute().parts if x != "replaced"]
+    return "/".join(parts[-2:])
+
+
+@_derived
+def is_in_a_sweep(run: Facts) -> bool:
+    top = run.folder.parent
+    return top.name.endswith("-sweep") or (top / "sweep.json").exists()
+
+
+@_derived
+def follows_a_seed(run: Facts) -> bool:
+    """Whether its experiment has a run with the seed before its own."""
+    return any(run.folder.parent.glob(f"*-s{run['seed'] - 1}"))
+
+
+@_derived
+def has_server(run: Facts) -> bool:
+    return bool(run["local_epochs"]) or run["participation"] is not None
+
+
+@_derived
+def is_sampled(run: Facts) -> bool:
+    """Whether some workers are absent in each round."""
+    if (first := run["algorithm.wait.first"]) is not None:
+        return first < run["workers"]
+    share = run["participation"]
+    return share is not None and not meanings.is_everyone(share, run["workers"])
+
+
+@_derived
+def has_text_arguments(run: Facts) -> bool:
+    return any(isinstance(x, str) for k, x in run["algorithm"].items() if k != "name")
+
+
+@_derived
+def has_warmup(run: Facts) -> bool:
+    return any(x for name, x in run["algorithm"].items() if "warm" in name)
+
+
+# --- the records ---
+
+
+@_derived
+def log(run: Facts) -> str:
+    return files.content(run.folder / "log.txt").decode(errors="replace")
+
+
+@_derived
+def may_have_accuracy(run: Facts) -> bool:
+    """Whether its first evaluation has an accuracy, or is still to come."""
+    first = next(files.records(run.folder / "metrics.jsonl"), None)
+    return first is None or "eval/accuracy" in first
+
+
+@_derived
+def lost_a_worker(run: Facts) -> bool:
+    return any(world.get("went") for world in run["worlds.worlds"] or ())
+
+
+@_derived
+def was_resized(run: Facts) -> bool:
+    """Whether it may have had other workers before."""
+    return bool(run["resume_from"]) or len(run["worlds.worlds"] or ()) > 1
+
+
+@_derived
+def had_a_restart(run: Facts) -> bool:
+    """Whether an asynchronous worker has started more than once."""
+    journals = map(files.records, run.folder.glob("steps-*.jsonl"))
+    return any(sum("starts" in x for x in journal) > 1 for journal in journals)
+
+
+# --- the costs, which are counted when a run ends ---
+
+
+@_derived
+def has_uneven_links(run: Facts) -> bool:
+    """Whether only some workers send to a neighbour, or gossip takes a mean."""
+    is_gossip = "topology" in run["algorithm"]
+    return any(
+        len(x["groups"]) < run["workers"] if x["kind"] == _PERMUTE else is_gossip
+        for x in run["summary.wire.collectives"] or ()
+    )
+
+
+@_derived
+def most_rounds(run: Facts) -> float:
+    """The largest number of rounds of messages in one step."""
+    mean = (run["summary.rounds"] or 0) / max(1, run["summary.steps"] or 0)
+    return max([mean, *filter(None, run["summary.timetable.rounds"] or ())])
+
+
+@_derived
+def uplink_is_compressed(run: Facts) -> bool:
+    uplink = sum((run["summary.link_parts.uplink"] or {}).values())
+    return 0 < uplink < (run["summary.link_parts.downlink.the model"] or 0)
+
+
+@_derived
+def has_phases(run: Facts) -> bool:
+    later = run["summary.wire.bytes_per_worker"]
+    return run["summary.wire.warmup_bytes_per_worker"] != later
+
+
+# --- the checkpoint ---
+
+
+@_derived
+def saved_arrays(run: Facts) -> str:
+    """A line such as ``.params['w'] float32`` for each array of a checkpoint."""
+    from bagua_jax.processes import shard_files  # --help must not import JAX
+
+    saved = max(run.folder.glob("checkpoints/*/*/0-of-*.npz"), default=None)
+    try:
+        found = shard_files.find(saved.parent) if saved else {}
+    except (OSError, ValueError):  # whoever reads the checkpoint reports that
+        return ""
+    return "".join(f"{path} {x.dtype}\n" for path, x in found.items())
+
+
+# --- the user's files, as seen from the working directory ---
+
+
+def _sources(run: Facts) -> list[Path]:
+    return [Path(name).absolute() for name in run["sources.digests"] or ()]
+
+
+@_derived
+def code(run: Facts) -> str:
+    """The text of the user's modules."""
+    modules = (path for path in _sources(run) if path.suffix == ".py")
+    return b"".join(map(files.content, modules)).decode(errors="replace")
+
+
+@_derived
+def method(run: Facts) -> str:
+    """The algorithm's arguments and the user's modules; empty without the modules."""
+    return (text := run["code"]) and f"{run['algorithm']}\n{text}"
+
+
+@_derived
+def link_file(run: Facts) -> str:
+    return files.content(Path(run["link"] or "")).decode(errors="replace")
+
+
+@_derived
+def has_damaged_utf8(run: Facts) -> bool:
+    return any(map(_is_damaged_utf8, _sources(run)))
+
+
+@functools.cache
+def _is_damaged_utf8(path: Path) -> bool:
+    raw = files.content(path)
+    text = raw.decode(errors="ignore")
+    letters = len(re.findall(r"[^\x00-\x7f]", text))
+    return 0 < len(raw) - len(text.encode()) < letters

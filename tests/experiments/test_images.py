@@ -154,8 +154,8 @@ def test_square_images_show_their_channels(tmp_path, count, axis):
 
 def test_doubtful_channels_are_asked_for(tmp_path):
     npz(tmp_path, np.zeros((12, 13, 20, 30), np.uint8))
-    with pytest.warns(UserWarning, match="Add channels=first or channels=last"):
-        assert _image_files.read(tmp_path)[1].x.shape == (2, 13, 20, 30)
+    with pytest.raises(ConfigError, match="Add channels=first or channels=last"):
+        _image_files.read(tmp_path)
     assert "20x30x13" in tasks.load(f"images(path={tmp_path}, channels=first)").title
     assert _image_files.read(tmp_path, "last")[1].x.shape == (2, 13, 20, 30)
 
@@ -206,7 +206,7 @@ def test_a_flag_sets_one_argument_of_the_task(task, right):
 
 def test_pythons_none_is_not_taken_for_no_norm_in_silence(tmp_path):
     npz(tmp_path)
-    with pytest.warns(UserWarning, match="write norm=none"):
+    with pytest.raises(ConfigError, match="write norm=none"):
         tasks.load(f"images(path={tmp_path}, norm=None)")
 
 

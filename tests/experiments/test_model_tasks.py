@@ -5,6 +5,7 @@ import dataclasses
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flax import linen as nn
 
@@ -14,7 +15,7 @@ from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config.messages import RunError, describe_exception
 from bagua_jax.experiments.runs._files import checkpoint
 from bagua_jax.experiments.runs._training import program
-from bagua_jax.experiments.tasks import Data, Task, _owners, from_model
+from bagua_jax.experiments.tasks import Data, Task, _checks, _owners, from_model
 
 pytestmark = pytest.mark.quick
 
@@ -289,7 +290,7 @@ def test_data_that_do_not_fit_the_model_are_refused(x, y, message):
         from_model(nn.Dense(3), x, y)
 
 
-@pytest.mark.parametrize("y", [Y[:, None], np.eye(3, dtype=bool)[Y]])
+@pytest.mark.parametrize("y", [Y[:, None], np.eye(3, dtype=bool)[Y], np.eye(3)[Y]])
 def test_classes_may_be_a_column_or_one_hot_rows(y):
     data = from_model(nn.Dense(3), X, y, test=(X[:9], y[:9])).data(0, 1)
     np.testing.assert_array_equal(data.train["y"], Y)
@@ -297,10 +298,37 @@ def test_classes_may_be_a_column_or_one_hot_rows(y):
 
 
 def test_classes_that_would_not_be_trained_as_classes_are_named():
-    with pytest.warns(UserWarning, match=r"one-hot.*y\.argmax"):
-        from_model(nn.Dense(3), X, np.eye(3)[Y])
     with pytest.raises(ValueError, match="an output for each class, also for two"):
         from_model(nn.Dense(1), X, Y > 0)
+
+
+@pytest.mark.parametrize(
+    ("outputs", "y", "loss"),
+    [
+        (1, X[:, 0], lambda o, y: (o - y) ** 2),
+        (1, X[:, :1], lambda o, y: abs(o[:, 0] - y).mean()),
+        (1, Y > 0, optax.sigmoid_binary_cross_entropy),
+        (2, X[:, 0], lambda o, y: (o[:, :1] - y) ** 2 / jnp.exp(o[:, 1:]) + o[:, 1:]),
+        (1, {"y": Y}, lambda o, y: jnp.where(y["y"] > 0, o, -o)),
+    ],
+)
+def test_a_loss_that_broadcasts_is_refused(outputs, y, loss):
+    with pytest.raises(ValueError, match=r"broadcasts .*outputs.reshape\(y.shape\)"):
+        from_model(nn.Dense(outputs), X, y, loss=loss)
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda o, y: (o.reshape(y.shape) - y) ** 2 * jnp.ones(1),
+        lambda o, y: abs(o - y[None, :]),
+        lambda o, y: jax.nn.softplus((o - o[:, 0]) * jnp.sign(y[:, None] - y)),
+        lambda o, y: jnp.log(((y[:, None] >= y) * jnp.exp(o)).sum(0)) - o[:, 0],
+    ],
+    ids=["cured", "all pairs", "ranking", "Cox"],
+)
+def test_a_loss_of_pairs_is_accepted(loss):
+    assert from_model(nn.Dense(1), X, X[:, 0], loss=loss).title == "Dense"
 
 
 # --- mistakes in a task of the user ---
@@ -313,20 +341,44 @@ def linear(y, loss, x=X) -> Task:
 
 
 def test_negative_labels_are_refused_only_if_the_loss_takes_them_for_another_class():
-    import optax
-
     signs = 2 * (Y > 0) - 1
     entropy = optax.softmax_cross_entropy_with_integer_labels
     with pytest.raises(RunError, match=r"label -1 .* cannot tell it from the label 1"):
         tasks.data_of(linear(signs, lambda *a: entropy(*a).mean()), 0, 1)
     hinge = linear(signs, lambda scores, y: jnp.maximum(0, 1 - y * scores[:, 0]).mean())
-    with pytest.warns(UserWarning, match="the label -1"):
-        tasks.data_of(hinge, 0, 1)
+    assert (tasks.data_of(hinge, 0, 1).labels == signs).all()
+    with pytest.raises(RunError, match=r"label -1 .* cannot tell it from the label 1"):
+        tasks.data_of(linear(-(Y % 2), lambda *a: entropy(*a).mean()), 0, 1)
 
 
-def test_a_nan_in_the_data_is_named():
-    with pytest.warns(UserWarning, match=r"train\[0\] has nan at index \[7, 2\]"):
-        tasks.data_of(linear(Y, None, np.where(X == X[7, 2], np.nan, X)), 0, 1)
+def test_a_nan_in_the_data_is_refused_unless_it_is_masked_or_skipped():
+    task = linear(Y, lambda scores, y: scores.mean(), np.where(X == X[7, 2], np.nan, X))
+    data = tasks.data_of(task, 0, 1)
+    with pytest.raises(config.ConfigError, match=r"train\[0\] has nan at index \[7, 2"):
+        _checks.require_masked(task, data, 4, skips=False)
+    _checks.require_masked(task, data, 4, skips=True)
+    masked = task._replace(loss=lambda p, b: (jnp.nan_to_num(b[0]) @ p).mean())
+    _checks.require_masked(masked, data, 4, skips=False)
+    tested = masked._replace(evaluate=lambda p, test: {"loss": task.loss(p, test)})
+    with pytest.raises(config.ConfigError, match=r"test\[0\] has nan .* a metric"):
+        _checks.require_masked(tested, data._replace(test=data.train), 4, skips=True)
+
+
+@pytest.mark.parametrize("metric", [np.asarray, float, lambda x: x[x > 0]])
+def test_numpy_in_an_evaluation_is_advised_a_callback_that_works(metric):
+    task = linear(Y, lambda scores, y: scores.mean())
+    shards = tasks.Shards.deal(task.data(0, 1), 1, "iid", 4, 0)
+    wrong = task._replace(evaluate=lambda p, test: {"m": metric(p.sum())})
+    with pytest.raises(RunError, match=r"traces .*jax\.pure_callback"):
+        tasks.try_out(wrong, shards, None)
+
+    def evaluate(params, test):
+        scalar = jax.ShapeDtypeStruct((), np.float32)
+        return {
+            "m": jax.pure_callback(lambda x: np.float32(np.median(x)), scalar, test)
+        }
+
+    assert tasks.try_out(task._replace(evaluate=evaluate), shards, X) == ["m"]
 
 
 def plain_linen(train: bool = True) -> Task:
@@ -341,11 +393,16 @@ def plain_linen(train: bool = True) -> Task:
 
 
 def test_statistics_among_the_parameters_are_named_with_the_line_and_the_cure():
-    with pytest.warns(UserWarning, match=r"batch statistics, such as \['batch_stats'"):
-        task = tasks.load(f"{__name__}:plain_linen")
+    task = tasks.load(f"{__name__}:plain_linen")
     shards = tasks.Shards.deal(task.data(0, 1), 1, "iid", 4, 0)
-    with pytest.raises(RunError, match=r"test_model_tasks.py, line \d+\).*init_state"):
+    with pytest.raises(RunError, match=r"such as \['batch_stats'.*init_state"):
         tasks.try_out(task, shards, X)
+    variables = task.init(jax.random.key(0))
+    hidden = task._replace(
+        init=lambda key: 0.0, loss=lambda _, x: task.loss(variables, x)
+    )
+    with pytest.raises(RunError, match=r"test_model_tasks.py, line \d+\).*init_state"):
+        tasks.try_out(hidden, shards, X)
 
 
 def test_an_error_inside_a_library_names_the_callers_line():
@@ -426,21 +483,50 @@ def test_a_flag_for_the_mode_is_set_or_named():
     assert (
         len({float(task.loss(params, batch, jax.random.key(i))) for i in (1, 2)}) == 2
     )
-    with pytest.warns(UserWarning, match="train_mode stays False.*is_train"):
+    with pytest.raises(ValueError, match=r"train_mode .* stay False.*is_train"):
         from_model(Unknown(), X, Y)
 
+    class OfEquinox(eqx.Module):
+        def __call__(self, x, enable_dropout=False, key=None):
+            return eqx.nn.Dropout()(x, inference=not enable_dropout, key=key)
 
-def test_sown_values_are_dropped_aloud_and_other_variables_stay():
-    class Sows(nn.Module):
+    with pytest.raises(ValueError, match="enable_dropout of OfEquinox switches"):
+        from_model(OfEquinox(), X, Y)
+
+    class Plain(nn.Module):
+        trainable: bool = True
+        use_dropout: bool = False
+
         @nn.compact
         def __call__(self, x):
-            self.sow("losses", "aux", x.mean())
+            x = nn.Dense(3)(nn.Dropout(0.5)(x, not self.use_dropout))
+            return x if self.trainable else jax.lax.stop_gradient(x)
+
+    from_model(Plain(), X, Y)
+
+
+def test_a_sown_loss_is_refused_and_other_variables_stay():
+    class Sows(nn.Module):
+        kind: str
+        what: str
+        axis: int | None = None
+
+        @nn.compact
+        def __call__(self, x):
+            self.sow(self.kind, self.what, x.mean(self.axis))
             self.variable("kept", "pair", lambda: (jnp.zeros(2), jnp.ones(2)))
             return nn.Dense(3)(x)
 
+    for kind, what in (
+        ("losses", "aux"),
+        ("moe", "balance"),
+        ("intermediates", "z_loss"),
+    ):
+        with pytest.raises(ValueError, match=f"sows {kind}/{what}, .*loss="):
+            from_model(Sows(kind, what), X, Y)
+    from_model(Sows("intermediates", "mean"), X, Y)
     key = jax.random.key(0)
-    with pytest.warns(UserWarning, match="sows into 'losses' is dropped"):
-        task = from_model(Sows(), X, Y)
-        params, state = task.params_and_state(key)
+    task = from_model(Sows("maps", "attention", 1), X, Y)
+    params, state = task.params_and_state(key)
     _, new = task.loss_and_state(params, task.data(0, 1).train, state, key)
     assert [*state] == ["kept"] and jax.tree.structure(new) == jax.tree.structure(state)

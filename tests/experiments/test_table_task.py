@@ -3,6 +3,7 @@
 import re
 import tracemalloc
 
+import jax
 import numpy as np
 import pytest
 
@@ -51,7 +52,6 @@ FORMS = {
 }
 
 
-@pytest.mark.filterwarnings("ignore:.*count as one category")
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_of_a_table_gives_the_same_samples(form, file):
     found = read_samples(file(FORMS[form], "utf-16" if form == "tabs" else "utf-8"))
@@ -73,18 +73,78 @@ def test_a_comma_separates_thousands_if_other_cells_have_decimal_points(file):
     assert found.x[:, 1].tolist() == [*range(9270, 9276)]
 
 
-@pytest.mark.parametrize("order", [range(1, 61), [*range(930, 960), *range(900, 930)]])
-def test_a_column_that_numbers_the_rows_is_named(order, file):
-    rows = (f"{i},{row}" for i, row in zip(order, ROWS, strict=True))
-    path = file("\n".join(["Id,a,b,kind", *rows]))
-    with pytest.warns(UserWarning, match=r"numbers the rows.*ignore=\[Id\]"):
-        assert read_samples(path).x.shape == (60, 3)
-    np.testing.assert_array_equal(read_samples(path, ignore="Id").x, X)
+RANDOM = np.random.default_rng(1)
+SPARSE = np.cumsum(RANDOM.integers(1, 1000, 60))
 
 
-def test_spellings_that_become_one_category_are_named(file):
-    with pytest.warns(UserWarning, match="'A[Aa]' and 'A[Aa]' count as one category"):
-        read_samples(file(relabeled("AA", "Aa")), label="a")
+def numbered(name: str, numbers) -> str:
+    rows = (f"{i},{row}" for i, row in zip(numbers, ROWS, strict=True))
+    return "\n".join([f"{name},a,b,kind", *rows])
+
+
+@pytest.mark.parametrize(
+    ("name", "numbers"),
+    [
+        ("n", range(1, 61)),
+        ("n", [*range(930, 960), *range(100, 130)]),
+        ("n", RANDOM.permutation(80)[:60]),
+        ("n", range(120, 0, -2)),
+        ("PatientId", RANDOM.permutation(SPARSE)),
+    ],
+)
+def test_a_column_that_numbers_the_rows_is_left_out(name, numbers, file):
+    path = file(numbered(name, numbers))
+    np.testing.assert_array_equal(read_samples(path).x, X)
+    assert f"{name} numbers the rows, and is left out" in tasks.load(path).title
+    assert tasks.load(f"table(path={path}, keep=[{name}])").title.endswith(
+        "3 features of 60 rows"
+    )
+
+
+@pytest.mark.parametrize(
+    "numbers",
+    [RANDOM.permutation(SPARSE), np.sort(RANDOM.integers(18, 90, 60)), SPARSE / 7],
+)
+def test_a_quantity_stays_a_feature(numbers, file):
+    assert read_samples(file(numbered("paid", numbers))).x.shape == (60, 3)
+
+
+def test_a_doubtful_or_only_column_of_numbers_is_asked_for(file):
+    path = file(numbered("area", SPARSE))
+    with pytest.raises(ValueError, match=r"ignore=\[area\].*keep=\[area\]"):
+        read_samples(path)
+    assert read_samples(path, keep="area").x.shape == (60, 3)
+    with pytest.raises(ValueError, match=r"only features .*keep=\[year\]"):
+        read_samples(file(numbered("year", range(60))), ignore=("a", "b"))
+
+
+@pytest.mark.parametrize("names", [("A", "a"), ("AA", "Aa"), ("a", "B")])
+def test_single_letters_keep_their_case(names, file):
+    found = read_samples(file(relabeled(*names)))
+    assert (*found.classes,) == names and not found.remarks
+    np.testing.assert_array_equal(found.y, Y)
+
+
+def test_spellings_of_a_word_are_one_category_and_the_title_says_so(file):
+    title = tasks.load(file(relabeled("no", "yes").replace("yes", "Yes", 1))).title
+    assert "2 classes" in title and title.endswith("'yes' counts as 'Yes'")
+
+
+@pytest.mark.parametrize(("features", "hidden"), [(1, 64), (10, 64), (4, 256)])
+def test_a_regression_is_stable_at_the_default_rate(features, hidden, file):
+    x = np.random.default_rng(0).normal(size=(200, features))
+    rows = (",".join(f"{value:.3f}" for value in (*row, row.sum())) for row in x)
+    task = tasks.load(f"table(path={file(chr(10).join(rows))}, hidden={hidden})")
+    train = task.data(0, 1).train
+
+    def step(params, _):
+        loss, gradient = jax.value_and_grad(task.loss)(params, train)
+        return jax.tree.map(lambda x, g: x - 0.1 * g, params, gradient), loss
+
+    losses = jax.jit(lambda key: jax.lax.scan(step, task.init(key), length=50)[1])(
+        jax.random.key(0)
+    )
+    assert losses.max() == losses[0] < 2 and losses[-1] < 0.02
 
 
 def test_a_column_is_found_by_its_name_as_typed(file):

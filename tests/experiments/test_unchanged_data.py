@@ -11,6 +11,7 @@ from flax import nnx
 from bagua_jax import experiments
 from bagua_jax._internal.text import tabular
 from bagua_jax.experiments import tasks
+from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import _checks, from_model
 from bagua_jax.experiments.tasks.corpus import read_corpus
 
@@ -72,37 +73,75 @@ def test_a_stray_byte_is_named_and_text_has_its_own_limit(tmp_path, monkeypatch)
     assert corpus.sections[0].tobytes().decode() == "\ncafé ένα δύο"
 
 
-@pytest.mark.parametrize("column", [np.arange(500), 1000 + NORMAL[:, 0]])
-def test_a_column_that_bfloat16_cannot_hold_is_named(column):
-    (said,) = _checks.lost_in_bfloat16({"x": np.c_[NORMAL, column]})
-    assert "train['x'][..., 3]" in said
+def on_rows(change):
+    def loss(params, batch):
+        return params * change(batch["x"]).sum()
+
+    return tasks.Task("t", lambda key: jnp.ones(()), loss, dict, dict)
+
+
+@pytest.mark.parametrize(
+    ("column", "change"),
+    [(np.arange(500), lambda x: x.astype(int)), (1000 + NORMAL[:, 0], jnp.abs)],
+    ids=["indices", "merged"],
+)
+def test_a_column_that_bfloat16_cannot_hold_is_refused(column, change):
+    with pytest.raises(ConfigError, match=r"train\['x'\]\[..., 3\].*float32"):
+        _checks.require_fit_for_bfloat16(on_rows(change), {"x": np.c_[NORMAL, column]})
 
 
 def test_usual_data_fit_bfloat16():
-    x = np.c_[NORMAL, np.arange(500) % 256, np.full(500, 0.1)]
+    x = np.c_[NORMAL, np.arange(500) % 256, np.full(500, 0.1), np.arange(500)]
     images = [tasks.load(name).data(0, 1).train for name in ("digits", "mnist5k")]
-    assert _checks.lost_in_bfloat16([x, np.arange(500), images]) == []
+    train = {"x": x, "others": [np.arange(500), images]}
+    _checks.require_fit_for_bfloat16(on_rows(lambda x: x * (x > 0).astype(int)), train)
 
 
-def test_a_frozen_layer_of_nnx_is_named_and_the_cure_keeps_it_frozen():
-    class Net(nnx.Module):
-        def __init__(self, **built):
-            self.norm = nnx.BatchNorm(3, rngs=nnx.Rngs(0), **built)
-            self.mode = None if built else True
+class Norms(nnx.Module):
+    def __init__(self, *frozen, called=None):
+        self.first, self.second = (
+            nnx.BatchNorm(3, rngs=nnx.Rngs(0), use_running_average=x) for x in frozen
+        )
+        self.called = called
 
-        def __call__(self, x):
-            return self.norm(x, use_running_average=self.mode)
+    def __call__(self, x):
+        x = self.first(x, use_running_average=self.called)
+        return self.second(x, use_running_average=self.called)
 
-    with pytest.warns(UserWarning, match="use_running_average of the layer 'norm'"):
-        from_model(Net(use_running_average=True), NORMAL, NORMAL)
-    task = from_model(Net(), NORMAL, NORMAL)
+
+@pytest.mark.parametrize(
+    ("frozen", "called", "updated"),
+    [
+        ((False, False), None, {"first", "second"}),
+        ((True, False), None, {"second"}),
+        ((False, False), True, set()),
+        ((True, True), True, set()),
+    ],
+)
+def test_frozen_layers_of_nnx_stay_frozen(frozen, called, updated):
+    task = from_model(Norms(*frozen, called=called), NORMAL, NORMAL)
     params, state = task.params_and_state(KEY)
     _, after = jax.jit(task.loss)(params, task.data(0, 1).train, KEY, state)
-    jax.tree.map(np.testing.assert_array_equal, after, state)
+    assert {k.split("/")[0] for k in state if (state[k] != after[k]).any()} == updated
 
 
-def test_a_frozen_layer_of_equinox_is_named():
+def test_a_frozen_layer_of_equinox_stays_frozen():
+    eqx = pytest.importorskip("equinox")
+    layers = [eqx.nn.Dropout(inference=True), eqx.nn.Dropout(0.0)]
+    task = from_model(eqx.nn.Sequential(layers), NORMAL, NORMAL)
+    params, state = task.params_and_state(KEY)
+    assert task.loss_and_state(params, task.data(0, 1).train, state, KEY)[0] == 0
+
+
+def test_a_model_that_is_left_from_an_evaluation_is_refused():
+    model = Norms(True, True)
+    with pytest.raises(ValueError, match=r"first.use_running_average.*model.train\(\)"):
+        from_model(model, NORMAL, NORMAL)
+    model.train()
+    from_model(model, NORMAL, NORMAL)
     eqx = pytest.importorskip("equinox")
     layers = [eqx.nn.Linear(3, 3, key=KEY), eqx.nn.Dropout(inference=True)]
-    with pytest.warns(UserWarning, match="inference of the layer 'layers/1'"):
-        from_model(eqx.nn.Sequential(layers), NORMAL, NORMAL)
+    model = eqx.nn.Sequential(layers)
+    with pytest.raises(ValueError, match=r"layers/1/inference.*\(model, False\)"):
+        from_model(model, NORMAL, NORMAL)
+    from_model(eqx.nn.inference_mode(model, False), NORMAL, NORMAL)

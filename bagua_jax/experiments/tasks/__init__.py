@@ -156,10 +156,7 @@ def load(name: str) -> Task:
             f"task: {quote(name)} must be a Task or a function that returns one, got "
             f"{type(task).__name__}."
         )
-    if names.is_own(bare):
-        task = _untraced(task)
-        _checks.warn_of_statistics(task)
-    return task
+    return _untraced(task) if names.is_own(bare) else task
 
 
 def _find(name: str) -> tuple[str, object, dict[str, object]]:
@@ -180,7 +177,7 @@ def _find(name: str) -> tuple[str, object, dict[str, object]]:
     if given:
         parameters = names.signature(found)
         given = names.bind(bare, parameters, given, "task")
-        _checks.warn_of_none(parameters, given)
+        _checks.refuse_none(parameters, given)
     return bare, found, given
 
 
@@ -215,9 +212,6 @@ def data_of(task: Task, seed: int, workers: int) -> Data:
     Raises:
         RunError: if the task's function fails, if its arrays differ in length, or if
             the loss takes a negative label for another class.
-
-    Warns:
-        UserWarning: if the data have a NaN, or negative labels.
     """
     try:
         with _files_read.making_data(task, seed, workers):
@@ -242,7 +236,7 @@ def try_out(task: Task, shards: Shards, test: Any) -> list[str]:
         The names of its metrics.
 
     Raises:
-        RunError: if a function fails.
+        RunError: if a function fails, or ``init`` returns batch statistics.
     """
     batch = jax.tree.map(lambda x: x[0], shards.batch(0, slice(1)))
 
@@ -257,6 +251,7 @@ def try_out(task: Task, shards: Shards, test: Any) -> list[str]:
 
     key = jax.random.key(0)
     params, state = traced("init", task.params_and_state, key)
+    _checks.refuse_statistics(params)
     traced("loss", task.loss_and_state, params, batch, state, key)
     if task.weight is not None:
         traced("weight", task.weight, batch)

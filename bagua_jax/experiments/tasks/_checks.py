@@ -1,9 +1,10 @@
 """Find mistakes in a task that would train without an error, or with an obscure one."""
 
+import functools
 import inspect
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, get_args
 
 import jax
@@ -11,8 +12,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax.tree_util import keystr
 
-from bagua_jax._internal import warning
-from bagua_jax.experiments.config.messages import RunError, describe_exception
+from bagua_jax._internal import jaxprs
+from bagua_jax.experiments.config.messages import (
+    ConfigError,
+    RunError,
+    describe_exception,
+)
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
 
@@ -23,16 +28,36 @@ _ADVICE = {  # by the name of flax's exception
     "ModifyScopeVariableError": "For BatchNorm, set init_state and add the argument "
     f"`state` to the loss; or {_FROM_MODEL}.",
 }
+_TRACED = (
+    "JAX traces and compiles evaluate, so its arrays have no values yet. Use "
+    "jax.numpy, or call NumPy or scikit-learn as in jax.pure_callback(lambda *arrays: "
+    "np.float32(metric(*arrays)), jax.ShapeDtypeStruct((), np.float32), scores, y)."
+)
+_NEED_VALUES = (
+    jax.errors.TracerArrayConversionError,
+    jax.errors.TracerIntegerConversionError,
+    jax.errors.ConcretizationTypeError,
+    jax.errors.NonConcreteBooleanIndexError,
+)
 _MAX_CLASSES_TRIED = 100
 _MAX_VALUES_READ = 2**20
 
 
 def advice(error: Exception, function: str) -> str:
     """Return the cure for an error in a task's function, after a blank; or ``""``."""
+    if function == "evaluate" and _needs_values(error):
+        return f" {_TRACED}"
     cure = _ADVICE.get(type(error).__name__)
     if cure and function == "evaluate":
         cure = "Turn dropout and the update of statistics off in the evaluation."
     return f" {cure}" if cure else ""
+
+
+def _needs_values(error: BaseException | None) -> bool:
+    """Return whether code has read a tracer; a library may wrap that error."""
+    if error is None:
+        return False
+    return isinstance(error, _NEED_VALUES) or _needs_values(error.__context__)
 
 
 def describe(error: Exception) -> str:
@@ -49,35 +74,31 @@ def describe(error: Exception) -> str:
     )
 
 
-def warn_of_none(
+def refuse_none(
     parameters: Mapping[str, inspect.Parameter], given: Mapping[str, object]
 ) -> None:
-    """Warn if an argument that has the choice ``none`` gets Python's ``None``."""
+    """Refuse Python's ``None`` for an argument that has the choice ``none``."""
     for name, value in given.items():
         options = get_args(parameters[name].annotation)
         if value is None and any("none" in get_args(option) for option in options):
-            warning.warn(
-                f"task.{name}: None chooses the default {name}. To have no {name}, "
-                f"write {name}=none in lower case."
+            raise ConfigError(
+                f"task.{name}: None would choose the default {name}. For that, remove "
+                f"the argument. To have no {name}, write {name}=none in lower case."
             )
 
 
-def warn_of_statistics(task: Task) -> None:
-    """Warn if ``init`` returns flax's batch statistics among the parameters."""
-    try:
-        params = jax.eval_shape(lambda: task.init(jax.random.key(0)))
-    except Exception:  # try_out reports it
-        return
+def refuse_statistics(params: Any) -> None:
+    """Raise ``RunError`` if ``init`` has returned flax's batch statistics."""
     statistic = getattr(sys.modules.get("flax.nnx"), "BatchStat", ())
-    leaves = jax.tree.leaves_with_path(params, lambda x: isinstance(x, statistic))
-    for path, x in leaves:
+    for path, x in jax.tree.leaves_with_path(
+        params, lambda x: isinstance(x, statistic)
+    ):
         if isinstance(x, statistic) or "['batch_stats']" in keystr(path):
-            warning.warn(
-                f"task: init returns batch statistics, such as {keystr(path)}, so they "
-                "are trained and sent like parameters. Return them from the task's "
-                f"init_state instead, or {_FROM_MODEL}."
+            raise RunError(
+                f"the task's init returns batch statistics, such as {keystr(path)}, "
+                "which would be trained and sent like parameters. Return them from the "
+                f"task's init_state instead, or {_FROM_MODEL}."
             )
-            return
 
 
 def check_data(task: Task, data: Any) -> None:
@@ -92,13 +113,23 @@ def check_data(task: Task, data: Any) -> None:
                 f"samples in train{keystr(path)}. Pass the labels of the training "
                 "samples, one for each."
             )
-    if place := find_not_finite({"train": data.train, "test": data.test}):
-        warning.warn(
-            f"task: the data are not finite: {place}. Unless the loss masks such "
-            "values, remove or fill them."
-        )
     if labels.ndim == 1 and labels.dtype.kind == "i" and (labels < 0).any():
         _check_negative_labels(task, data.train, labels)
+
+
+def _not_finite(arrays: dict[str, Any]) -> Iterator[tuple[int, str]]:
+    """Yield the first row and the description of each array with a NaN or infinity."""
+    for name, tree in arrays.items():
+        for path, x in jax.tree.leaves_with_path(tree):
+            if type(x) is not np.ndarray and not isinstance(x, jax.Array):
+                continue
+            if x.dtype.kind == "f" and (bad := ~np.isfinite(np.asarray(x))).any():
+                first = [*map(int, np.unravel_index(bad.argmax(), x.shape))]
+                yield (
+                    next(iter(first), 0),
+                    f"{name}{keystr(path)} has {x[*first]} at index {first} "
+                    f"({bad.sum():,} of {x.size:,} values)",
+                )
 
 
 def find_not_finite(arrays: dict[str, Any]) -> str:
@@ -109,27 +140,59 @@ def find_not_finite(arrays: dict[str, Any]) -> str:
     >>> find_not_finite({"x": [np.array([[0, 1], [2, np.nan]])]})
     'x[0] has nan at index [1, 1] (1 of 4 values)'
     """
-    for name, tree in arrays.items():
-        for path, x in jax.tree.leaves_with_path(tree):
-            if type(x) is not np.ndarray and not isinstance(x, jax.Array):
-                continue
-            if x.dtype.kind == "f" and (bad := ~np.isfinite(np.asarray(x))).any():
-                first = np.unravel_index(bad.argmax(), x.shape)
-                return (
-                    f"{name}{keystr(path)} has {x[first]} at index "
-                    f"{[*map(int, first)]} ({bad.sum():,} of {x.size:,} values)"
-                )
-    return ""
+    return next((text for _, text in _not_finite(arrays)), "")
 
 
-def lost_in_bfloat16(train: Any) -> list[str]:
-    """Return a warning for each array with a column that bfloat16 cannot hold.
+def require_masked(task: Task, data: Data, batch_size: int, *, skips: bool) -> None:
+    """Refuse data that are not finite, unless the task masks such values.
 
-    Such a column has whole numbers that change. Or its values merge, with an error
-    above a tenth of their spread. Only some rows of a large array are read.
+    Args:
+        task: a task whose functions can be traced.
+        data: its data.
+        batch_size: samples of a batch, in which a mean may leave out the masked one.
+        skips: whether the run skips a step whose gradient is not finite.
     """
-    sentences = []
-    for path, leaf in jax.tree.leaves_with_path(train):
+
+    def is_finite(function: Callable[..., Any], samples: Any) -> bool:
+        results = jax.tree.leaves(jax.jit(function)(samples))
+        return all(np.isfinite(x).all() for x in results)
+
+    def metrics(test):
+        params, state = task.params_and_state(jax.random.key(0))
+        return task.metrics(params, test, state)
+
+    cure = (
+        "Remove or fill such values, or mask them with jnp.where before they are used"
+    )
+    for row, place in () if skips else _not_finite({"train": data.train}):
+        rows = (row + np.arange(batch_size)) % len(data.labels)
+        batch = jax.tree.map(lambda x, rows=rows: x[rows], data.train)
+        if not is_finite(functools.partial(_loss_and_gradient, task), batch):
+            raise ConfigError(
+                f"task: {place}, so its loss or gradient is not finite. {cure}. With "
+                "on_nan: skip, all steps that have such a sample are lost."
+            )
+    place = find_not_finite({"test": data.test})
+    if place and not is_finite(metrics, data.test):
+        raise ConfigError(f"task: {place}, so a metric is not finite. {cure}.")
+
+
+def _loss_and_gradient(task: Task, batch: Any) -> tuple[jax.Array, Any]:
+    key = jax.random.key(0)
+    params, state = task.params_and_state(key)
+    compute = jax.value_and_grad(task.loss_and_state, has_aux=True)
+    (loss, _), gradient = compute(params, batch, state, key)
+    return loss, gradient
+
+
+def require_fit_for_bfloat16(task: Task, train: Any) -> None:
+    """Refuse an array with a column that bfloat16 cannot hold.
+
+    The values of such a column merge, with an error above a tenth of their spread. Or
+    it has whole numbers that change, and the loss makes integers of its array. Only
+    some rows of a large array are read.
+    """
+    for index, (path, leaf) in enumerate(jax.tree.leaves_with_path(train)):
         if leaf.dtype not in (np.float32, np.float64) or not leaf.size:
             continue
         rows = np.asarray(leaf[:: 1 + leaf.size // _MAX_VALUES_READ], np.float32)
@@ -138,19 +201,43 @@ def lost_in_bfloat16(train: Any) -> list[str]:
         with np.errstate(invalid="ignore", over="ignore"):
             error = np.nan_to_num(rounded - x)
             is_coarse = error.std(0) > 0.1 * x.std(0, dtype=np.float64)
-        is_whole = ((x == x.round()) | np.isnan(x)).all(0)
-        for j in np.flatnonzero(error.any(0) & (is_whole | is_coarse)):
-            if is_whole[j] or len(np.unique(rounded[:, j])) < len(np.unique(x[:, j])):
+        is_index = error.any(0) & ((x == x.round()) | np.isnan(x)).all(0)
+        if is_index.any():
+            is_index &= _makes_integers(task, train, index)
+        for j in np.flatnonzero(error.any(0) & (is_index | is_coarse)):
+            if is_index[j] or len(np.unique(rounded[:, j])) < len(np.unique(x[:, j])):
                 i = abs(error[:, j]).argmax()
                 column = f"[..., {j}]" * (rows.ndim > 1)
-                sentences.append(
+                raise ConfigError(
                     f"compute: bfloat16 rounds train{keystr(path)}{column}, such as "
                     f"{x[i, j]:g} to {rounded[i, j]:g}, but not the test data. Give "
                     "indices an integer array, standardize other values, or use "
                     "compute: float32."
                 )
-                break
-    return sentences
+
+
+def _makes_integers(task: Task, train: Any, index: int) -> bool:
+    """Return whether the loss casts values of one array of floats to integers."""
+    found = []
+
+    def rule(eqn, marks):
+        if any(marks) and eqn.primitive.name == "convert_element_type":
+            found.append(jnp.issubdtype(eqn.params["new_dtype"], jnp.integer))
+        return [
+            any(marks) and jnp.issubdtype(getattr(x.aval, "dtype", int), jnp.floating)
+            for x in eqn.outvars
+        ]
+
+    def loss(batch):
+        key = jax.random.key(0)
+        params, state = task.params_and_state(key)
+        return task.loss_and_state(params, batch, state, key)[0]
+
+    traced = jax.make_jaxpr(loss)(jax.tree.map(lambda x: x[:2], train))
+    jaxprs.propagate(
+        traced, [i == index for i in range(len(traced.in_avals))], any, rule
+    )
+    return any(found)
 
 
 def _check_negative_labels(task: Task, train: Any, labels: np.ndarray) -> None:
@@ -171,10 +258,7 @@ def _check_negative_labels(task: Task, train: Any, labels: np.ndarray) -> None:
             label[None] if own else x[sample : sample + 1]
             for x, own in zip(leaves, is_label, strict=True)
         ]
-        key = jax.random.key(0)
-        params, state = task.params_and_state(key)
-        grad = jax.grad(task.loss_and_state, has_aux=True)
-        return jax.tree.leaves(grad(params, structure.unflatten(batch), state, key)[0])
+        return jax.tree.leaves(_loss_and_gradient(task, structure.unflatten(batch))[1])
 
     cure = "Number the classes from 0: np.unique(y, return_inverse=True)[1]."
     try:
@@ -183,13 +267,10 @@ def _check_negative_labels(task: Task, train: Any, labels: np.ndarray) -> None:
         return
     if not any(map(np.any, own)):
         return  # the loss masks this label
-    for other in np.unique(labels)[:0:-1][:_MAX_CLASSES_TRIED]:
+    unused = labels.max() + 1 + np.arange(_MAX_CLASSES_TRIED)  # further outputs
+    for other in *np.unique(labels)[:0:-1][:_MAX_CLASSES_TRIED], *unused:
         if all(map(np.array_equal, own, gradient(np.int32(other)))):
             raise RunError(
                 f"the task's data have the label {lowest} (sample {sample}), and the "
                 f"loss cannot tell it from the label {other}. {cure}"
             )
-    warning.warn(
-        f"task: the data have the label {lowest} (sample {sample}). A cross-entropy "
-        f"needs labels from 0. {cure}"
-    )

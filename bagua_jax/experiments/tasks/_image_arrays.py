@@ -6,7 +6,6 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.tasks import _memory
 
 _MAX_BYTES = 16 * 2**30  # of a file, unpacked
@@ -73,9 +72,9 @@ def _place_of_channels(shape: tuple[int, ...]) -> Channels:
     if first in (1, 3) or first != middle == last:
         return "first"
     if not last <= 4 < first:
-        warn(
-            f"images: the shape {shape} is read with its channels last, but may have "
-            "them first. Add channels=first or channels=last to the task."
+        raise ValueError(
+            f"images of the shape {shape} may have their channels first or last. Add "
+            "channels=first or channels=last to the task"
         )
     return "last"
 

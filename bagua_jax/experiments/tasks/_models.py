@@ -1,8 +1,7 @@
 """Make a task from a model of flax linen, flax NNX or Equinox."""
 
-import contextlib
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import jax
@@ -10,9 +9,14 @@ import numpy as np
 from jax.core import Tracer
 
 from bagua_jax._internal import precision
-from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import _caches
-from bagua_jax.experiments.tasks import _checks, _modules, _owners, _supervised
+from bagua_jax.experiments.tasks import (
+    _broadcasts,
+    _checks,
+    _modules,
+    _owners,
+    _supervised,
+)
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
 
@@ -36,8 +40,8 @@ def from_model(
     NNX and Equinox modules are switched between these modes by their library. Any model
     also gets its arguments ``train``, ``training``, ``is_train``, ``is_training``,
     ``deterministic``, ``use_running_average`` and ``inference``; a linen module may
-    have them as fields. To freeze a layer, pass its mode where you call it, as in
-    ``self.norm(x, use_running_average=True)``.
+    have them as fields. A layer that is built in the mode of an evaluation stays
+    frozen, as does one that is called like ``self.norm(x, use_running_average=True)``.
 
     A large test set passes through the model in chunks, if the
     model's program shows that it treats each sample alone.
@@ -50,7 +54,7 @@ def from_model(
             they take it.
         x: inputs, an array or a tree of arrays with N samples along the first axis.
         y: targets of the N samples: integer classes from 0, or floats. With the default
-            loss, classes may also be a column [N, 1], or one-hot rows of integers.
+            loss, classes may also be a column [N, 1], or one-hot rows.
             The class -100 is padding, and counts in neither that loss nor the accuracy.
             With your own loss, the accuracy leaves out all negative classes.
         test: the share of samples that the run's seed sets aside for the evaluation;
@@ -68,11 +72,10 @@ def from_model(
 
     Raises:
         TypeError: if the model is not of one of the three libraries.
-        ValueError: if inputs, targets and clients differ in length; or, with the
-            default loss, if the data are not finite or a class has no output.
-
-    Warns:
-        UserWarning: if your loss broadcasts outputs [B, 1] against targets [B].
+        ValueError: if inputs, targets and clients differ in length; if the model would
+            not be trained as it is written; if your loss broadcasts outputs [B, 1]
+            against targets [B]; or, with the default loss, if the data are not finite
+            or a class has no output.
 
     Example:
         >>> from flax import linen as nn
@@ -96,15 +99,17 @@ def from_model(
     init = _traced_once(init)
     params, state = jax.eval_shape(lambda: init(jax.random.key(0)))
 
-    def output_types():
+    def output_types(inputs):
         return jax.eval_shape(
-            lambda p, s: apply(p, s, example, jax.random.key(0)), params, state
+            lambda *args: apply(*args, jax.random.key(0)), params, state, inputs
         )[0]
 
     if loss is not None:
-        _warn_of_broadcast(loss, output_types, sets[""]["y"])
+        _broadcasts.refuse(loss, output_types, sets[""])
     else:
-        outputs = output_types()
+        outputs = output_types(example)
+        for samples in sets.values() if _are_one_hot(sets.values(), outputs) else ():
+            samples["y"] = samples["y"].argmax(-1).astype(np.int32)
         for which, samples in sets.items():
             samples["y"] = _default_targets(samples, outputs, which)
     x, y = sets[""]["x"], sets[""]["y"]
@@ -140,35 +145,6 @@ def from_model(
         takes_key=True,
         init_state=(lambda key: init(key)[1]) if has_state else None,
     )
-
-
-def _warn_of_broadcast(
-    loss: _supervised.Loss, output_types: Callable[[], Any], y: Any
-) -> None:
-    """Warn if a loss combines a column [B, 1] with a vector [B]."""
-    if not hasattr(y, "shape") or y.shape[1:] not in ((), (1,)):
-        return
-
-    def accepts(outputs, promotion):
-        with contextlib.suppress(Exception), jax.numpy_rank_promotion(promotion):
-            jax.eval_shape(lambda *args: loss(*args), outputs, y[:2])
-            return True
-        return False
-
-    try:
-        outputs = output_types()
-    except Exception:  # the run reports it
-        return
-    shape = y[:2].shape
-    if {getattr(outputs, "shape", None), shape} != {(2,), (2, 1)}:
-        return
-    is_broadcast = not accepts(outputs, "raise") and accepts(outputs, "allow")
-    if is_broadcast and accepts(outputs.update(shape=shape), "raise"):
-        warn(
-            "from_model: your loss broadcasts the shapes [B, 1] and [B] to [B, B], so "
-            "it compares each output with every target of the batch. Pass "
-            "loss=lambda outputs, y: your_loss(outputs.reshape(y.shape), y)."
-        )
 
 
 def _traced_once(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]:
@@ -228,11 +204,6 @@ def _default_targets(samples: dict[str, Any], outputs: Any, which: str) -> np.nd
             "targets. Pass loss=lambda outputs, y: ..."
         )
     if not _supervised.are_classes(y):
-        if _is_one_hot(y):
-            warn(
-                f"from_model: {which}y is one-hot, but floats get the squared error "
-                "and no accuracy. For classes pass y.argmax(-1)."
-            )
         return y
     if outputs.ndim < 2 or outputs.shape[-1] < 2:
         raise ValueError(
@@ -275,6 +246,17 @@ def _has_padding(y: Any) -> bool:
 
 def _has_negatives(y: np.ndarray) -> bool:
     return y.dtype.kind != "u" and y.size > 0 and bool(y.min() < 0)
+
+
+def _are_one_hot(sets: Iterable[dict[str, Any]], outputs: Any) -> bool:
+    """Return whether all targets are floats that mark one of the model's outputs."""
+    return hasattr(outputs, "shape") and all(
+        isinstance(y, np.ndarray)
+        and y.dtype.kind == "f"
+        and y.shape[1:] == outputs.shape[1:]
+        and _is_one_hot(y)
+        for y in (samples["y"] for samples in sets)
+    )
 
 
 def _is_one_hot(y: np.ndarray) -> bool:

@@ -11,12 +11,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax._internal.warning import warn
+from bagua_jax._internal.jaxprs.flow import operations_on
 
 _MODE_FLAGS = {  # name -> value in training
     **dict.fromkeys(("train", "training", "is_train", "is_training"), True),
     **dict.fromkeys(("deterministic", "use_running_average", "inference"), False),
 }
+_NO_FLAGS: Mapping[str, bool] = {}
+_LAYER_FLAGS = "use_running_average", "deterministic"  # true freezes a layer of NNX
 _LIKE_A_MODE = re.compile("train|eval|test|infer|determin|dropout|running")
 
 
@@ -26,11 +28,12 @@ class _Functions(NamedTuple):
     Attributes:
         init: ``key -> params, state``.
         apply: ``(params, state, x, key) -> outputs, state``. The key is ``None`` in an
-            evaluation.
+            evaluation. For checks, ``flags`` are further arguments of the model, and
+            ``thaws`` trains the layers that were built frozen.
     """
 
     init: Callable[[jax.Array], tuple[Any, Any]]
-    apply: Callable[[Any, Any, Any, jax.Array | None], tuple[Any, Any]]
+    apply: Callable[..., tuple[Any, Any]]
 
 
 def is_module(model: Any, library: str) -> bool:
@@ -47,9 +50,9 @@ def as_functions(model: Any, example: Any) -> tuple[str, _Functions]:
     jax.eval_shape(lambda: found.append(make(jax.random.key(0))))
     module = found[0][0] if isinstance(found[0], tuple) else found[0]
     if is_module(module, "flax.nnx"):
-        return type(module).__name__, _of_nnx(make)
+        return type(module).__name__, _of_nnx(make, example)
     if is_module(module, "equinox"):
-        return type(module).__name__, _of_equinox(make)
+        return type(module).__name__, _of_equinox(make, example)
     raise TypeError(
         "from_model: model must be a flax linen module, or a function of a key that "
         f"returns a flax NNX or Equinox module; got {type(module).__name__}. For other "
@@ -62,16 +65,65 @@ def _mode(names: Any, training: bool) -> dict[str, bool]:
     return {k: value == training for k, value in _MODE_FLAGS.items() if k in names}
 
 
-def _warn_of_frozen(layers: Mapping[str, object], *flags: str) -> None:
-    """Warn if layers were built in the mode of an evaluation, which training ends."""
-    for flag in flags:
-        if names := [k for k, x in layers.items() if getattr(x, flag, None) is True]:
-            more = f" and {len(names) - 1} more" * (len(names) > 1)
-            warn(
-                f"from_model: training turns off {flag} of the layer {names[0]!r}"
-                f"{more}. To freeze a layer, build it in training mode, and pass "
-                f"{flag}=True where your model calls it."
+def _activity(functions: _Functions, example: Any, **options: Any) -> tuple[int, int]:
+    """Count the random draws of a training step, and the statistics that it updates."""
+    key = jax.random.key(0)
+    params, state = jax.eval_shape(lambda: functions.init(key))
+    traced = jax.make_jaxpr(lambda *args: functions.apply(*args, **options))
+    program = traced(params, state, example, key)
+    operations = operations_on(program, [True] * len(program.in_avals))
+    results = program.jaxpr.outvars[::-1][: len(jax.tree.leaves(state))]
+    inputs = {*map(id, program.jaxpr.invars)}
+    return operations.count("random_bits"), sum(id(x) not in inputs for x in results)
+
+
+def _require_known_modes(
+    name: str, defaults: Mapping[str, Any], functions: _Functions, example: Any
+) -> None:
+    """Refuse a flag that switches dropout or BatchNorm, and that nobody would set."""
+    for flag, value in {} if _mode(defaults, True) else defaults.items():
+        if type(value) is not bool or not _LIKE_A_MODE.search(flag):
+            continue
+        try:
+            flipped = _activity(functions, example, flags={flag: not value})
+        except Exception:  # it chooses other layers, so it is not a mode
+            continue
+        if flipped != _activity(functions, example):
+            raise ValueError(
+                f"from_model: {flag} of {name} switches dropout or BatchNorm, and "
+                f"would stay {value} in training and in evaluation. Give it one of the "
+                f"names {', '.join(_MODE_FLAGS)}."
             )
+
+
+def _require_training(
+    modes: Mapping[str, Any], cure: str, functions: _Functions, example: Any
+) -> None:
+    """Refuse a model whose layers are all frozen: it may be left from an evaluation."""
+    if not modes or not all(modes.values()):
+        return
+    if _activity(functions, example) != _activity(functions, example, thaws=True):
+        raise ValueError(
+            "from_model: all layers with a mode are in that of an evaluation, such as "
+            f"{next(iter(modes))}. To train them, {cure}. To freeze one, build it in "
+            "training mode, and pass that flag where your model calls it."
+        )
+
+
+def _refuse_sown_losses(name: str, sown: Mapping[str, Any]) -> None:
+    """Refuse a sown value that looks like a term of the loss: it would be dropped."""
+    for path, x in sown.items():
+        is_scalar = not np.shape(x) and not path.startswith("intermediates/")
+        if is_scalar or "loss" in path.lower():
+            raise ValueError(
+                f"from_model: {name} sows {path.removesuffix('/0')}, which would not "
+                "be part of the loss. Return it with the outputs, and pass loss= to "
+                "from_model. If it is only for inspection, remove the call of sow."
+            )
+
+
+def _defaults(module: Any) -> dict[str, Any]:
+    return {name: x.default for name, x in _arguments(module).items()}
 
 
 def _arguments(module: Any) -> Mapping[str, inspect.Parameter]:
@@ -95,41 +147,29 @@ def _filler(tree: Any) -> Callable[[dict[str, Any]], Any]:
 def _of_linen(model: Any, example: Any) -> _Functions:
     from flax import linen as nn
 
-    def in_mode(training: bool) -> tuple[Any, dict[str, bool]]:
-        given = _mode(_arguments(model), training)
-        fields = _mode(model.__dataclass_fields__.keys() - given.keys(), training)
-        return model.clone(**fields), given
+    name = type(model).__name__
 
-    defaults = {k: x.default for k, x in _arguments(model).items()}
-    defaults = {k: getattr(model, k) for k in model.__dataclass_fields__} | defaults
-    flags = [
-        k for k, x in defaults.items() if type(x) is bool and _LIKE_A_MODE.search(k)
-    ]
-    if flags and not _mode(defaults, True):
-        warn(
-            f"{type(model).__name__}: {flags[0]} stays {defaults[flags[0]]} in "
-            "training and in evaluation. If it switches dropout or BatchNorm, give it "
-            f"one of the names {', '.join(_MODE_FLAGS)}."
-        )
+    def in_mode(training: bool, flags: Mapping[str, bool]) -> tuple[Any, dict]:
+        flags = _mode(_MODE_FLAGS, training) | dict(flags)
+        given = {k: x for k, x in flags.items() if k in _arguments(model)}
+        fields = model.__dataclass_fields__.keys() & flags.keys() - given.keys()
+        return model.clone(**{k: flags[k] for k in fields}), given
 
     def init(key):
-        module, given = in_mode(True)
-        state = dict(nn.unbox(module.init(key, example, **given)))
+        module, given = in_mode(True, {})
+        state = dict(nn.unbox(module.init(key, example, mutable=True, **given)))
         params = state.pop("params")
+        sown = {"intermediates": state.pop("intermediates", {})}
         if state.keys() - {"batch_stats"}:  # `sow` appends to a collection in each call
             _, new = jax.eval_shape(apply, params, state, example, key)
-            for name in state.keys() & new.keys():
-                if len(jax.tree.leaves(new[name])) > len(jax.tree.leaves(state[name])):
-                    del state[name]
-                    warn(
-                        f"{type(model).__name__}: what it sows into {name!r} is "
-                        "dropped. For an auxiliary loss, return the value with the "
-                        "outputs, and pass loss= to from_model."
-                    )
+            for kind in state.keys() & new.keys():
+                if len(jax.tree.leaves(new[kind])) > len(jax.tree.leaves(state[kind])):
+                    sown[kind] = state.pop(kind)
+        _refuse_sown_losses(name, _by_name(sown))
         return params, state
 
-    def apply(params, state, x, key):
-        module, given = in_mode(key is not None)
+    def apply(params, state, x, key, flags=_NO_FLAGS):
+        module, given = in_mode(key is not None, flags)
         variables = {"params": params, **state}
         if key is None:
             return module.apply(variables, x, **given), state
@@ -137,10 +177,15 @@ def _of_linen(model: Any, example: Any) -> _Functions:
         rngs = {"params": key}
         return module.apply(variables, x, **given, rngs=rngs, mutable=list(state))
 
-    return _Functions(init, apply)
+    # A field such as use_dropout chooses the model, and not its mode.
+    fields = {k: getattr(model, k) for k in model.__dataclass_fields__}
+    fields = {k: x for k, x in fields.items() if "dropout" not in k}
+    functions = _Functions(init, apply)
+    _require_known_modes(name, fields | _defaults(model), functions, example)
+    return functions
 
 
-def _of_nnx(make: Callable[[jax.Array], Any]) -> _Functions:
+def _of_nnx(make: Callable[[jax.Array], Any], example: Any) -> _Functions:
     from flax import nnx
 
     def split(module):
@@ -150,11 +195,19 @@ def _of_nnx(make: Callable[[jax.Array], Any]) -> _Functions:
         lambda: split(make(jax.random.key(0)))
     )
     fill_params, fill_streams, fill_state = map(_filler, (params, streams, state))
-    nodes = nnx.iter_graph(nnx.merge(graph, params, streams, state))
-    layers = {
-        ".".join(map(str, path)): x for path, x in nodes if is_module(x, "flax.nnx")
-    }
-    _warn_of_frozen(layers, "use_running_average", "deterministic")
+    built = nnx.merge(graph, params, streams, state)
+    name = type(built).__name__
+
+    def switches(module):
+        """Return each layer that has a mode, and its flag, by their path."""
+        return {
+            ".".join(map(str, (*path, flag))): (layer, flag)
+            for path, layer in nnx.iter_graph(module)
+            for flag in _LAYER_FLAGS
+            if is_module(layer, "flax.nnx") and type(getattr(layer, flag, 0)) is bool
+        }
+
+    is_frozen = {path: getattr(*switch) for path, switch in switches(built).items()}
     streams = _by_name(streams)
 
     def init(key):
@@ -170,20 +223,28 @@ def _of_nnx(make: Callable[[jax.Array], Any]) -> _Functions:
             for i, (name, like) in enumerate(streams.items())
         }
 
-    def apply(params, state, x, key):
+    def apply(params, state, x, key, flags=_NO_FLAGS, thaws=False):
         training = key is not None
         key = key if training else jax.random.key(0)
         own = fill_params(params), fill_streams(seeded(key)), fill_state(state)
         module = nnx.merge(graph, *own)
         (module.train if training else module.eval)()
-        given: dict[str, Any] = _mode(_arguments(module), training)
+        for path, switch in switches(module).items():
+            if is_frozen.get(path) and not thaws:
+                setattr(*switch, True)
+        given: dict[str, Any] = _mode(_arguments(module), training) | dict(flags)
         if "rngs" in _arguments(module):
             given["rngs"] = nnx.Rngs(jax.random.fold_in(key, len(streams)))
         outputs = module(x, **given)
         new = _by_name(split(module)[3])
-        return outputs, {name: new[name] for name in state}
+        sown = {path: x for path, x in new.items() if path not in state}
+        _refuse_sown_losses(name, {f"intermediates/{k}": x for k, x in sown.items()})
+        return outputs, {path: new[path] for path in state}
 
-    return _Functions(init, apply)
+    functions = _Functions(init, apply)
+    _require_training(is_frozen, "call model.train() first", functions, example)
+    _require_known_modes(name, _defaults(built), functions, example)
+    return functions
 
 
 class _TakesConstants:
@@ -206,7 +267,7 @@ class _TakesConstants:
         return self
 
 
-def _of_equinox(make: Callable[[jax.Array], Any]) -> _Functions:
+def _of_equinox(make: Callable[[jax.Array], Any], example: Any) -> _Functions:
     import equinox as eqx
 
     def parts(key):
@@ -221,7 +282,6 @@ def _of_equinox(make: Callable[[jax.Array], Any]) -> _Functions:
     *arrays, static = eqx.filter_eval_shape(lambda: parts(jax.random.key(0)))
     fill_params, fill_buffers, fill_state = map(_filler, arrays)
     has_state = bool(jax.tree.leaves(arrays[2]))
-    _warn_of_frozen(_by_name(static, lambda x: hasattr(x, "inference")), "inference")
 
     def is_norm(x):
         return isinstance(x, eqx.nn.BatchNorm)
@@ -261,18 +321,19 @@ def _of_equinox(make: Callable[[jax.Array], Any]) -> _Functions:
             "state": _by_name(state),
         }
 
-    def apply(params, state, x, key):
+    def apply(params, state, x, key, flags=_NO_FLAGS, thaws=False):
         training = key is not None
         module = eqx.combine(
             fill_params(params), fill_buffers(state["buffers"]), static
         )
-        module = eqx.nn.inference_mode(module, not training)
+        if thaws or not training:
+            module = eqx.nn.inference_mode(module, not training)
         module = jax.tree.map(
             lambda x: over(x) if is_norm(x) else x, module, is_leaf=is_norm
         )
 
         def one(sample, key):
-            given: dict[str, Any] = _mode(_arguments(module), training)
+            given: dict[str, Any] = _mode(_arguments(module), training) | dict(flags)
             given |= {"key": key} if "key" in _arguments(module) else {}
             if not has_state:
                 return module(sample, **given), {}
@@ -284,7 +345,12 @@ def _of_equinox(make: Callable[[jax.Array], Any]) -> _Functions:
         outputs, new = jax.vmap(one, out_axes=(0, None), axis_name="batch")(x, keys)
         return outputs, state | {"state": new}
 
-    return _Functions(init, apply)
+    functions = _Functions(init, apply)
+    modes = {k: x for k, x in _by_name(static).items() if k.endswith("inference")}
+    cure = "pass eqx.nn.inference_mode(model, False)"
+    _require_training(modes, cure, functions, example)
+    _require_known_modes(type(static).__name__, _defaults(static), functions, example)
+    return functions
 
 
 def with_arrays(model: Any, params: Any, state: Any) -> Any:

@@ -1,9 +1,7 @@
 """A table as a task: predict one column of a CSV or TSV file from the others."""
 
-import collections
 import dataclasses
 import inspect
-import itertools
 import json
 import re
 import unicodedata
@@ -30,6 +28,7 @@ _MAX_CATEGORIES = 1_000
 _BYTES_PER_VALUE = 10  # a float32, and the copies of checks and evaluations
 _MAX_CERTAIN_CLASSES = 30  # more distinct integers may be classes or a quantity
 _MIN_NUMBERED_ROWS = 10  # fewer integers may be consecutive by chance
+_ID = re.compile(r"(?i:(^|[^a-z])(id|idx|index|nr|row))$|[a-z]I[Dd]$|^#$")
 _MISSING = re.compile(
     r"|[-?\u2013\u2014]|na|n/a|nan|null|#[a-z/0]+[!?]?", re.IGNORECASE
 )
@@ -46,9 +45,8 @@ class _Call:
     def path(self) -> str:
         return self.arguments["path"]
 
-    @property
-    def ignored(self) -> list[str | int]:
-        names = self.arguments["ignore"]
+    def columns(self, argument: Literal["ignore", "keep"]) -> list[str | int]:
+        names = self.arguments[argument]
         return [*names] if isinstance(names, tuple | list) else [names]
 
     def written(self, **changes: object) -> str:
@@ -78,13 +76,15 @@ def table(
     hidden: int = 64,
     layers: int = 1,
     missing: Literal["refuse", "drop"] = "refuse",
+    keep: str | tuple[str, ...] = (),
 ) -> Task:
     """Predict one column of your CSV or TSV file from the others, with a perceptron.
 
     ``task: flowers.csv`` is short for ``task: table(path=flowers.csv)``. Each row is a
     sample. Columns of numbers are standardized, and columns of text become one feature
-    per category. The run's seed sets 20 % of the rows aside for the evaluation. The
-    loss of a regression is the squared error divided by the variance of the labels.
+    per category. A column that numbers the rows is left out, because it can give the
+    label away. The run's seed sets 20 % of the rows aside for the evaluation. The loss
+    of a regression is the squared error divided by the variance of the labels.
 
     Args:
         path: the file.
@@ -96,6 +96,7 @@ def table(
         layers: number of hidden layers; 0 gives a linear model.
         missing: what happens to rows that lack a number or the label. In a column of
             text, an empty cell is a category.
+        keep: columns that are features although they number the rows, such as [year].
 
     Raises:
         ConfigError: if the file cannot be read; the message names line and column.
@@ -111,7 +112,7 @@ def table(
         )
     try:
         samples = read_samples(
-            path, label, ignore, predict, missing, hidden=hidden, layers=layers
+            path, label, ignore, predict, missing, keep, hidden=hidden, layers=layers
         )
     except OSError as error:
         raise ConfigError(f"task: {path} cannot be read: {error.strerror}.") from None
@@ -127,6 +128,15 @@ def table(
 
     # Without hidden layers the problem is convex, and can be solved exactly.
     last = networks.dense if layers else in_full_precision(networks.dense)
+
+    def init(key):
+        params = normal_init(key, shapes, gain=2)
+        if layers and not samples.classes:
+            # The curvature of the squared error is the hidden units' squared norm. If
+            # that grew with their number, SGD would diverge at the default rate.
+            params["Dense_0"]["kernel"] /= hidden**0.5
+            params[f"Dense_{layers}"]["kernel"] /= 2**0.5
+        return params
 
     def outputs(params, x):
         for i in range(layers):
@@ -147,9 +157,7 @@ def table(
         f"{Path(path).name}: {samples.label} ({kind}) from {sizes[0]:,} features of "
         f"{len(samples.y):,} rows"
     )
-    return Task(
-        title, lambda key: normal_init(key, shapes, gain=2), loss, data, evaluate
-    )
+    return Task("; ".join([title, *samples.remarks]), init, loss, data, evaluate)
 
 
 class _Column(NamedTuple):
@@ -165,6 +173,7 @@ def read_samples(
     ignore: str | tuple[str, ...] = (),
     predict: str = "auto",
     missing: str = "refuse",
+    keep: str | tuple[str, ...] = (),
     **sizes: int,
 ) -> Samples:
     """Read a table with one sample per row; the arguments are those of :func:`table`.
@@ -174,11 +183,15 @@ def read_samples(
         OSError: if the file cannot be read.
     """
     given = {"path": path, "label": label, "ignore": ignore, "predict": predict}
-    call = _Call({**given, **sizes, "missing": missing})
+    call = _Call({**given, **sizes, "missing": missing, "keep": keep})
     columns, lines = _read_columns(path)
     names = [column.name for column in columns]
     target = _find_column(label, names, "label") if label != "" else len(names) - 1
-    left_out = {_find_column(name, names, "ignore") for name in call.ignored} | {target}
+    left_out = {
+        target,
+        *(_find_column(x, names, "ignore") for x in call.columns("ignore")),
+    }
+    kept = {names[_find_column(x, names, "keep")] for x in call.columns("keep")}
     used = [column for i, column in enumerate(columns) if i not in left_out]
     if not used:
         raise ValueError(f"{path}: needs a column of features next to the labels.")
@@ -196,21 +209,33 @@ def read_samples(
     for i, j in np.argwhere(~np.isfinite(values))[:1].tolist():
         raise ValueError(f"{place(i, numeric[j])}: {values[i, j]} is not finite.")
     arrays = iter(values.T)
-    features = [
-        _one_hot(column, call)
-        if column.is_text
-        else [_feature(column, next(arrays), call)]
-        for column in used[:-1]
-    ]
-    _require_memory(used, features, call)
+    features: list[tuple[_Column, list[Feature]]] = []
+    numbering: list[str] = []
+    for column in used[:-1]:
+        if column.is_text:
+            features.append((column, _one_hot(column, call)))
+            continue
+        numbers = next(arrays)
+        if column.name not in kept and _numbers_rows(column, numbers, call):
+            numbering.append(column.name)
+        else:
+            features.append((column, [Feature(column.name, numbers)]))
+    if not features:
+        raise ValueError(
+            f"{path}: its only features number the rows. To use them anyway, write "
+            f"{call.written(keep=numbering)}."
+        )
+    _require_memory(features, call)
     y, classes = _read_labels(used[-1], next(arrays, None), predict, call)
-    return Samples([*itertools.chain(*features)], y, used[-1].name, classes)
+    remarks = [f"{name} numbers the rows, and is left out" for name in numbering]
+    remarks += filter(None, (_merged(column) for column in used if column.is_text))
+    flat = [feature for _, own in features for feature in own]
+    return Samples(flat, y, used[-1].name, classes, remarks)
 
 
-def _require_memory(
-    columns: list[_Column], features: list[list[Feature]], call: _Call
-) -> None:
-    counts = [*map(len, features)]
+def _require_memory(features: list[tuple[_Column, list[Feature]]], call: _Call) -> None:
+    columns = [column for column, _ in features]
+    counts = [len(own) for _, own in features]
     rows = len(columns[0].cells)
     needed = _BYTES_PER_VALUE * rows * sum(counts)
     if max(counts) > 1 and needed > (memory := memory_bytes()):
@@ -347,27 +372,43 @@ def _find_column(name: str | int, names: list[str], argument: str) -> int:
     raise unknown(argument, name, names, "column")
 
 
+def _category(cell: str) -> tuple[str, str]:
+    """Return what the spellings of a category have in common.
+
+    Words are equal whatever their case or final period. A single letter keeps its case,
+    also if it is repeated, as in the genotypes AA and Aa.
+
+    >>> _category("Yes.") == _category("yes"), _category("a") == _category("A")
+    (True, False)
+    """
+    text = " ".join(cell.split()).rstrip(".")
+    folded = text.casefold()
+    return folded, text if len({*filter(str.isalpha, folded)}) == 1 else ""
+
+
+def _merged(column: _Column) -> str:
+    """Name the first spelling of a column that is read as another one, if any."""
+    first: dict[tuple[str, str], str] = {}
+    for cell in dict.fromkeys(column.cells):
+        if (other := first.setdefault(_category(cell), cell)) != cell:
+            return f"{quote(cell)} counts as {quote(other)}"
+    return ""
+
+
 def _categories(column: _Column, path: str, cure: str) -> tuple[np.ndarray, list[str]]:
-    """Number the distinct texts of a column, whatever their case or final period."""
-    folded = [" ".join(cell.casefold().split()).rstrip(".") for cell in column.cells]
-    counts = collections.Counter(folded)
-    if len(counts) > min(_MAX_CATEGORIES, max(2, len(folded) // 2)):
+    """Number the categories of a column, and name each by its first spelling."""
+    of_cell = {cell: _category(cell) for cell in dict.fromkeys(column.cells)}
+    first = {category: cell for cell, category in reversed(of_cell.items())}
+    rows = len(column.cells)
+    if len(first) > min(_MAX_CATEGORIES, max(2, rows // 2)):
         raise ValueError(
-            f"{path}, column {quote(column.name)}: has {len(counts):,} different texts "
-            f"in {len(folded):,} rows, such as {quote(column.cells[0])}. They are "
+            f"{path}, column {quote(column.name)}: has {len(first):,} different texts "
+            f"in {rows:,} rows, such as {quote(column.cells[0])}. They are "
             f"neither plain numbers nor categories. {cure}"
         )
-    first: dict[str, str] = {}
-    for name, cell in zip(folded, column.cells, strict=True):
-        if first.setdefault(name, cell) != cell:
-            warn(
-                f"{path}, column {quote(column.name)}: {quote(first[name])} and "
-                f"{quote(cell)} count as one category. If they are two, rename one."
-            )
-            break
-    _, rows, indices = np.unique(folded, return_index=True, return_inverse=True)
-    names = (column.cells[row] for row in rows)
-    return indices.astype(np.int32), [column.spellings.get(x, x) for x in names]
+    index = {category: i for i, category in enumerate(sorted(first))}
+    indices = np.array([index[of_cell[cell]] for cell in column.cells], np.int32)
+    return indices, [column.spellings.get(first[x], first[x]) for x in index]
 
 
 def _one_hot(column: _Column, call: _Call) -> list[Feature]:
@@ -375,20 +416,38 @@ def _one_hot(column: _Column, call: _Call) -> list[Feature]:
     return [Feature(f"{column.name}={x}", indices, i) for i, x in enumerate(names)]
 
 
-def _feature(column: _Column, values: np.ndarray, call: _Call) -> Feature:
-    """Return a column of numbers, and warn if it only numbers the rows."""
-    path = call.path
-    if len(values) >= _MIN_NUMBERED_ROWS and (np.diff(np.sort(values)) == 1).all():
-        warn(
-            f"{path}, column {quote(column.name)}: numbers the rows, and is used as a "
-            "feature. If the rows were sorted by label, it gives the label away. "
-            + _leave_out(column, call)
+def _numbers_rows(column: _Column, values: np.ndarray, call: _Call) -> bool:
+    """Return whether a column holds the numbers of the rows, in any order, with gaps.
+
+    Raises:
+        ValueError: if it may as well be a quantity by which the rows are sorted.
+    """
+    distinct = np.unique(values)
+    if len(distinct) < _MIN_NUMBERED_ROWS or (distinct % 1).any():
+        return False
+    repeats = len(values) - len(distinct)
+    gaps = np.diff(distinct)
+    # A quantity whose values are this close would repeat in a third of so many rows.
+    crowded = len(values) / np.median(gaps)
+    if crowded >= 20 and repeats <= crowded / 100:
+        return True
+    if repeats:
+        return False
+    if (gaps == 1).all() or _ID.search(column.name):
+        return True
+    if (values == distinct).all() or (values == distinct[::-1]).all():
+        raise ValueError(
+            f"{call.path}, column {quote(column.name)}: its whole numbers are sorted "
+            "and all differ, so they may number the rows, and give the label away. "
+            f"{_leave_out(column, call)} If it is a feature, add "
+            f"keep={_written([*call.columns('keep'), column.name])} instead."
         )
-    return Feature(column.name, values)
+    return False
 
 
 def _leave_out(column: _Column, call: _Call) -> str:
-    return f"Leave the column out: {call.written(ignore=[*call.ignored, column.name])}."
+    ignore = [*call.columns("ignore"), column.name]
+    return f"Leave the column out: {call.written(ignore=ignore)}."
 
 
 def _read_labels(

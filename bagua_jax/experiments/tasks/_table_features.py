@@ -38,12 +38,14 @@ class Samples:
         y: [N] classes from 0, or floats for a regression.
         label: name of the predicted column.
         classes: names of the classes; empty for a regression.
+        remarks: what was left out or merged, for the task's title.
     """
 
     features: list[Feature]
     y: np.ndarray
     label: str
     classes: list[str]
+    remarks: list[str]
 
     @property
     def x(self) -> np.ndarray:

@@ -17,7 +17,12 @@ from jax.sharding import NamedSharding
 
 from bagua_jax import processes
 from bagua_jax._internal import placeholders, remainders
-from bagua_jax._internal.old_versions import added_fields, formats, layouts
+from bagua_jax._internal.old_versions import (
+    added_fields,
+    formats,
+    layouts,
+    shuffled_blocks,
+)
 from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._internal.system import durable, local_folders, nfs
 from bagua_jax.processes import shard_files
@@ -338,6 +343,7 @@ def _restore_tree(caller: str, arrays: Mapping[str, Any], like: Any) -> Any:
             likes[path] = np.asarray(arrays[path])
         elif not (np.shape(x) or _is_key(x)):
             arrays[path] = _narrowed(arrays[path], likes[path])
+    arrays = shuffled_blocks.reordered(arrays, like)
     arrays = _for_each_worker(arrays, likes, like)
     likes = _with_stored_rows(likes, arrays, like)
     _require_same_types(caller, arrays, likes)

@@ -72,8 +72,10 @@ def scatter_sum(
         table = table.transpose(*map((*own, *other).index, axes), len(axes))
         tables.append(table.reshape(axis_size(far), axis_size(near), -1))
     if near:
-        scatter = functools.partial(lax.psum_scatter, scatter_dimension=1, tiled=True)
-        tables = _exact_hop(lambda x: scatter(x, near), tables)
+        options = {"scatter_dimension": 1, "tiled": True}
+        tables = _exact_hop(
+            lambda x: collectives.scatter_sum(x, near, **options), tables
+        )
     tables = [table[:, 0] for table in tables]
     add_up = functools.partial(_sum_far, far=far, gates=gates)
     sums = _in_bundles(add_up, tables, others, compressor)

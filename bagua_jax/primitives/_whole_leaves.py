@@ -17,7 +17,7 @@ import optax
 from jax import lax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import warning
+from bagua_jax._internal import param_paths
 from bagua_jax._internal.jaxprs.elementwise import is_elementwise
 from bagua_jax._internal.replication import (
     AxisName,
@@ -76,8 +76,8 @@ def optimizer(
 
     Its state stays sharded.
 
-    Warns:
-        UserWarning: if the state has statistics of shards, which cannot be gathered.
+    Raises:
+        ValueError: if the state has statistics of shards, which cannot be gathered.
     """
     # Not a closure: cloudpickle would copy its globals, and cannot copy a context.
     return optax.GradientTransformationExtraArgs(tx.init, partial(_update, tx, caller))
@@ -101,25 +101,33 @@ def _update(
     traced, (_, after) = jax.make_jaxpr(lambda: update(args), return_shape=True)()
     if is_elementwise(traced.jaxpr):
         return update(args)
-    shapes = {path: x.shape for path, x in jax.tree.leaves_with_path(updates)}
     inside = {a for s in specs.values() for _, names in _cuts(s) for a in names}
-
-    def cuts(path, x):
-        """Return the cuts of the parameter that a leaf is like; None if unknown."""
-        for tail in (path[k:] for k in range(len(path) + 1)):
-            if tail in specs and shapes.get(tail) == x.shape:
-                return _cuts(specs[tail])
-        return None
-
-    for path, x in jax.tree.leaves_with_path((updates, after)):
-        if cuts(path, x) is None and varying_axes(x) & inside:
-            _warn_of_shards(caller, jax.tree_util.keystr(path[1:]))
-            return update(args)
+    leaves = jax.tree.leaves_with_path((updates, after))
+    for (path, x), cuts in zip(leaves, _cuts_in((updates, after), specs), strict=True):
+        if cuts is None and varying_axes(x) & inside:
+            raise _statistics_of_shards(caller, jax.tree_util.keystr(path[1:]))
     _note_use(inside)
-    whole = jax.tree.map_with_path(lambda p, x: _gather(x, cuts(p, x)), args)
-    return jax.tree.map_with_path(
-        lambda p, like, x: _own_part(x, cuts(p, like)), args[:2], update(whole)
-    )
+    shards, structure = jax.tree.flatten(args)
+    whole = structure.unflatten(map(_gather, shards, _cuts_in(args, specs)))
+    results, structure = jax.tree.flatten(update(whole))
+    return structure.unflatten(map(_own_part, results, _cuts_in(args[:2], specs)))
+
+
+def _cuts_in(trees: tuple, specs: Mapping[tuple, P]) -> list[list | None]:
+    """Return for each leaf the cuts of the parameter that it is like; None if unknown.
+
+    The first of the trees is like the parameters.
+    """
+    params = jax.tree.leaves_with_path(trees[0])
+    leaves = dict(jax.tree.leaves_with_path(trees))
+
+    def cuts(x, owner):
+        if owner is None:
+            return None
+        path, param = params[owner]
+        return _cuts(specs[path]) if path in specs and x.shape == param.shape else None
+
+    return list(map(cuts, leaves.values(), param_paths.owners(leaves, dict(params))))
 
 
 def _cuts(spec: P) -> list[tuple[int, tuple[str, ...]]]:
@@ -140,10 +148,11 @@ def _own_part(x: jax.Array, cuts: list | None) -> jax.Array:
     return x
 
 
-def _warn_of_shards(caller: str, leaf: str) -> None:
-    warning.warn(
+def _statistics_of_shards(caller: str, leaf: str) -> ValueError:
+    return ValueError(
         f"{caller}: the outer optimizer sees one shard of each parameter, so its "
-        f"statistics, such as {leaf}, and its steps depend on the sharding. Replicate "
-        "the parameters inside a worker, or use an outer optimizer whose arrays have "
-        "the parameters' shapes, such as optax.sgd, adam, lamb or contrib.muon."
+        f"statistics, such as {leaf}, and its steps would depend on the sharding. "
+        "Replicate the parameters inside a worker, or use an outer optimizer whose "
+        "arrays have the parameters' shapes, such as optax.sgd, adam, lamb or "
+        "contrib.muon."
     )

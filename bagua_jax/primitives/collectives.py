@@ -1,7 +1,7 @@
 """Single collectives, typed so that JAX knows which results are replicated."""
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -46,13 +46,27 @@ def mean(x: jax.Array, axis: str, weight: ArrayLike = 1.0) -> jax.Array:
     x = times_weight(x, weight)
     if x.dtype == jnp.float16:  # divide first, because the sum may overflow
         return lax.psum(x / axis_size(axis), axis)
+    return _summing(lambda x: lax.pmean(x, axis), x)
+
+
+def scatter_sum(x: jax.Array, axis: AxisName, **options: Any) -> jax.Array:
+    """Return this worker's part of the sum, with the options of ``psum_scatter``."""
+    return _summing(lambda x: lax.psum_scatter(x, axis, **options), x)
+
+
+def _summing(collective: Callable[[jax.Array], jax.Array], x: jax.Array) -> jax.Array:
+    """Run a collective that adds; on CPUs it may add bfloat16 in float32.
+
+    XLA:CPU aborts on bfloat16 if the compiler partitions other axes of the mesh.
+    """
     mesh = jax.sharding.get_abstract_mesh()
-    if x.dtype == jnp.bfloat16 and set(mesh.axis_names) - set(mesh.manual_axes):
-        # Average in float32 on CPU, because XLA:CPU aborts on bfloat16 if the compiler
-        # partitions other axes of the mesh.
-        wide = lambda x: lax.pmean(x.astype(jnp.float32), axis).astype(x.dtype)  # noqa: E731
-        return lax.platform_dependent(x, cpu=wide, default=lambda x: lax.pmean(x, axis))
-    return lax.pmean(x, axis)
+    if x.dtype != jnp.bfloat16 or set(mesh.axis_names) <= set(mesh.manual_axes):
+        return collective(x)
+
+    def widened(x):
+        return collective(x.astype(jnp.float32)).astype(x.dtype)
+
+    return lax.platform_dependent(x, cpu=widened, default=collective)
 
 
 def _sum_on_device(x: jax.Array, axis: str, weight: ArrayLike = 1.0) -> jax.Array:

@@ -159,7 +159,7 @@ def _group_mean(x: jax.Array, size: int, n: int, axis: str) -> jax.Array:
     # not support an all-reduce within groups.
     groups = np.arange(n).reshape(-1, size).tolist()
     part = pad(part, -(-part.size // size) * size, "zero")
-    part = lax.psum_scatter(part, axis, axis_index_groups=groups, tiled=True)
+    part = collectives.scatter_sum(part, axis, axis_index_groups=groups, tiled=True)
     return lax.all_gather(part, axis, axis_index_groups=groups, tiled=True)[: x.size]
 
 

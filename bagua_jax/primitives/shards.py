@@ -17,7 +17,7 @@ from bagua_jax._internal.replication import (
 )
 from bagua_jax._internal.workarounds.fusion import zeros_after
 from bagua_jax.compressors._sparse import require_indexable
-from bagua_jax.primitives.collectives import all_gather
+from bagua_jax.primitives.collectives import all_gather, scatter_sum
 
 __all__ = ["NodeShard", "node_shard", "part_length", "shard_length"]
 
@@ -84,7 +84,7 @@ def node_shard(
     index = lax.axis_index(local)
     # Shards are rows. With flat vectors, XLA would interleave the buckets of a batch.
     rows = pad(x, size * length, padding).reshape(size, length)
-    mean = lax.psum_scatter(rows / size, local)
+    mean = scatter_sum(rows / size, local)
 
     def is_shard(old):
         return jnp.shape(old) == (length,) != (total,)

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import checks, in_optax, mesh_axes
+from bagua_jax._internal import checks, in_optax, mesh_axes, param_paths
 from bagua_jax._internal.extra_args import on_parts
 from bagua_jax.training._exchange import trees
 from bagua_jax.training._per_worker.slots import Slot
@@ -216,16 +216,14 @@ def state_specs(
     """
     is_spec = lambda x: isinstance(x, P)  # noqa: E731
     full = jax.tree.broadcast(specs, params, is_leaf=is_spec)
-    param_specs = [
-        (path, jnp.shape(leaf), spec)
-        for (path, leaf), spec in zip(
-            jax.tree_util.tree_leaves_with_path(params),
-            jax.tree.leaves(full, is_leaf=is_spec),
-            strict=True,
-        )
-    ]
+    given = dict(jax.tree.leaves_with_path(params))
+    shapes = list(map(jnp.shape, given.values()))
+    param_specs = jax.tree.leaves(full, is_leaf=is_spec)
+    parts, structure = jax.tree.flatten_with_path(
+        state, is_leaf=lambda x: isinstance(x, ShardedState | Shards)
+    )
 
-    def spec_of(path, leaf):
+    def spec_of(leaf, owner):
         if isinstance(leaf, Shards):
             return jax.tree.structure(leaf).unflatten(states.specs_of(leaf))
         if isinstance(leaf, ShardedState):
@@ -233,11 +231,9 @@ def state_specs(
                 jax.tree.map(lambda _: P(shard_axis), leaf.shards),
                 jax.tree.map(lambda _: P(), leaf.whole),
             )
-        for keys, shape, spec in param_specs:
-            if path[len(path) - len(keys) :] == keys and jnp.shape(leaf) == shape:
-                return spec
-        return P()
+        is_like = owner is not None and jnp.shape(leaf) == shapes[owner]
+        return param_specs[owner] if is_like else P()
 
-    return jax.tree_util.tree_map_with_path(
-        spec_of, state, is_leaf=lambda x: isinstance(x, ShardedState | Shards)
-    )
+    leaves = dict(parts)
+    owners = param_paths.owners(leaves, given)
+    return structure.unflatten(map(spec_of, leaves.values(), owners))

@@ -12,8 +12,10 @@ import warnings
 
 import jax
 import jax.numpy as jnp
+import nested_names
 import numpy as np
 import optax
+import orbax.checkpoint as ocp
 import pytest
 from exchanging import (
     DENSE,
@@ -32,8 +34,10 @@ from jax.sharding import PartitionSpec as P
 from seeds import SEEDS
 
 import bagua_jax
-from bagua_jax import Workers, algorithms
+from bagua_jax import Workers, algorithms, saving
 from bagua_jax.compressors import identity, topk
+from bagua_jax.training import sharding
+from bagua_jax.training._local.arrays.placing import only
 
 D, WORDS = 32, 64
 MESHES = [
@@ -59,6 +63,7 @@ USUAL = {  # the shape and the spec of each parameter; layers have one more dime
     "bias": ((4 * D,), ("model",)),
     "qkv": ((3, D, 4, 8), (None, "fsdp", "model")),
     "out": ((4, 8, D), ("model", None, "fsdp")),
+    "filter": ((3, D, D), (None, "fsdp", "model")),
 }
 
 
@@ -72,12 +77,14 @@ class Case:
     is_set: bool  # whether it runs under jax.set_mesh
     is_usual: bool  # whether its specs are those of USUAL
     batch: tuple[int, int]  # the partitioner chooses by sizes
+    dtype: str = "float32"
 
     def __post_init__(self):
         self.rows = tuple(a for a in self.mesh.axis_names if a in ("data", "fsdp"))
         self.inner = [a for a in self.mesh.axis_names if a != "data"]
         names = ["up", "down", "gain", *["bias"] * ("bias" in self.parts)]
         names += ["qkv", "out"] * ("attention" in self.parts)
+        names += ["filter"] * ("convolution" in self.parts)
         layer = lambda *more: {k: self.leaf(k, *more) for k in names}  # noqa: E731
         ends = ["words", "gain", *["head"] * ("tied" not in self.parts)]
         leaves = {k: self.leaf(k) for k in ends}
@@ -101,7 +108,7 @@ class Case:
                 axes = (*spec[dim], axis) if dim < len(shape) else ()
                 if axes and shape[dim] % math.prod(map(self.mesh.shape.get, axes)) == 0:
                     spec[dim] = axes
-        array = draw(self.rng.randrange(1000), *more, *shape)
+        array = draw(self.rng.randrange(1000), *more, *shape).astype(self.dtype)
         return array, P(*[None] * len(more), *(axes or None for axes in spec))
 
     def loss_fn(self, w, tokens, rows=None):
@@ -134,6 +141,11 @@ class Case:
                 scores = jax.nn.softmax(jnp.einsum("bthk,bshk->bths", q, k, **out()))
                 seen = jnp.einsum("bths,bshk->bthk", scores, v, **out())
                 h = pin(h + jnp.einsum("bthk,hkd->btd", seen, w["out"], **out()))
+            if "convolution" in has:
+                kernel = jax.reshard(w["filter"], on()) if is_typed else w["filter"]
+                numbers = {"dimension_numbers": ("NWC", "WIO", "NWC")}
+                near = lax.conv_general_dilated(h, kernel, (1,), "SAME", **numbers)
+                h = pin(h + jnp.tanh(near))
             wide = jnp.dot(norm(h, w["gain"]), w["up"], **out(model))
             wide = jax.nn.gelu(wide + vector(w["bias"]) if "bias" in has else wide)
             return pin(h + jnp.dot(wide, w["down"], **out())), None
@@ -293,7 +305,8 @@ def error_of(case, way):
     with jax.set_mesh(case.mesh) if case.is_set else contextlib.nullcontext():
         with warnings.catch_warnings(action="ignore", category=UserWarning):  # of bytes
             found = jax.device_get(way(case, params, tokens))
-    right = jax.jit(jax.value_and_grad(case.loss_fn))(case.weights, case.tokens)
+    weights, found = jax.tree.map(np.float32, (case.weights, found))
+    right = jax.jit(jax.value_and_grad(case.loss_fn))(weights, case.tokens)
     return max(jax.tree.leaves(jax.tree.map(distance, found, right)))
 
 
@@ -324,6 +337,73 @@ def test_loss_and_gradients_are_those_of_one_device(way, seed):
 )
 def test_a_seed_that_raised_an_error(way, seed):
     assert error_of(case_of(seed, way), way) < 1e-3
+
+
+@pytest.mark.release_except("local_training-Explicit")
+@pytest.mark.parametrize(
+    "kind", [AxisType.Auto, AxisType.Explicit], ids=lambda kind: kind.name
+)
+@pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
+def test_convolutions(way, kind):
+    mesh = mesh_of(kind, data=2, fsdp=2, model=2)
+    case = Case(random.Random(1), mesh, {"convolution"}, True, True, (8, 9))
+    assert error_of(case, way) < 1e-3
+
+
+@pytest.mark.release_except("through_exchange-exact")
+@pytest.mark.parametrize("name", ["exact", "lossless"])
+@pytest.mark.parametrize("through", [through_exchange, through_spread])
+def test_bfloat16_weights_of_workers_in_nodes(through, name):
+    """XLA:CPU aborted on the sum inside a node, next to a model axis."""
+
+    def in_nodes(case, *args):
+        workers = Workers.on(case.mesh, case.rows, joined=None)
+        tx = algorithms.gradient_allreduce(axis_name=case.rows)
+        tx = tx if name == "exact" else case.lossless(case.rows)
+        return through(case, workers, tx, *args)
+
+    mesh = mesh_of(data=2, fsdp=2, model=2)
+    case = Case(random.Random(0), mesh, {"lookup"}, False, True, (8, 3), "bfloat16")
+    case.specs = jax.tree.map(lambda s: only(s, ["model"]), case.specs)
+    case.shardings = shardings_of(mesh, case.specs, case.weights)
+    case.trained = lambda take, *args: jax.jit(take)(*args)  # an update would round
+    assert error_of(case, in_nodes) < 0.05
+
+
+@pytest.mark.release_except("shape0")
+@pytest.mark.parametrize("shape", [(2, 4, 1), (2, 1, 2), None])
+def test_diloco_is_restored_on_another_mesh(shape, tmp_path):
+    step, state, x = nested_names.start((2, 2, 2))
+    with ocp.StandardCheckpointer() as saver:
+        saver.save(tmp_path / "3", nested_names.train(step, state, x, 3))
+        saver.wait_until_finished()
+        step, _, x = nested_names.start(shape)
+        state = saver.restore(tmp_path / "3", step.abstract())
+    found = step.average(nested_names.train(step, state, x, 3))
+    assert distance(found, nested_names.on_one_device(6)) < 1e-5
+
+
+def test_the_shuffled_outer_model_of_0_16_opens_on_its_own_mesh():
+    step, like, x = nested_names.start((2, 2, 2))
+    stored = dict(np.load(nested_names.OF_0_16))
+    for target in like, step.abstract():
+        state = saving.upgrade(stored, target)
+        state = saving.upgrade(saving.to_arrays(state), target)  # this changes nothing
+        found = step.average(nested_names.train(step, state, x, 3))
+        assert distance(found, nested_names.on_one_device(6)) < 1e-5
+    del like["similar"]
+    with pytest.raises(ValueError, match="kernel and out/kernel.*saving.upgrade"):
+        step(like, x)
+
+
+def test_a_moment_is_sharded_like_its_own_parameter():
+    workers, params, _ = nested_names.ordinary((2, 2, 2))
+    specs = jax.tree.map(lambda x: x.sharding.spec, params)
+    adam = optax.scale_by_adam()
+    assert sharding.state_specs(adam.init(params), params, specs).mu == specs
+    tx = optax.chain(algorithms.gradient_allreduce(axis_name="data"), adam)
+    moments = bagua_jax.spread(tx, workers).init(params)[1].mu
+    assert jax.tree.map(lambda x: x.sharding.spec, moments) == specs
 
 
 @pytest.mark.release_except("gradient_allreduce")

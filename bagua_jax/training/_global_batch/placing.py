@@ -10,7 +10,7 @@ from jax.core import Tracer
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import mesh_axes
+from bagua_jax._internal import mesh_axes, param_paths
 from bagua_jax._internal.mesh_axes import Layout, to_spec
 from bagua_jax.training import loops
 from bagua_jax.training._exchange import trees
@@ -44,27 +44,29 @@ def init(grid: Grid, program: Callable[[Any], Any], params: Any, specs: Any) -> 
         params: the parameters.
         specs: for each leaf of the state, whether it has a row per worker.
     """
-    pairs = zip(trees.names(params), jax.tree.leaves(params), strict=True)
-    sharded = {name: x for name, x in pairs if _inside_worker(grid, x)}
+    arrays = jax.tree.leaves(params)
+    sharded = {k: x for k, x in enumerate(arrays) if _inside_worker(grid, x)}
     inner = states.specs_of(specs)
     if grid.mesh is None or not (sharded or any(inner)):
         return program(params)
 
-    def sharding_of(name, x, spec, inner):
+    def sharding_of(owner, x, spec, inner):
         rows = () if spec == P() else (grid.axes,)
         if inner is not None:
             return NamedSharding(grid.mesh, P(*rows, *inner))  # type: ignore[arg-type]
-        for own, p in sharded.items():
-            if f"/{name}".endswith(f"/{own}" * bool(own)):
-                if x.shape[len(rows) :] == p.shape:
-                    spec = to_spec((*rows, *_inside_worker(grid, p)))
-                    return NamedSharding(p.sharding.mesh, spec)
-        return None
+        p = sharded.get(owner)
+        if p is None or x.shape[len(rows) :] != p.shape:
+            return None
+        spec = to_spec((*rows, *_inside_worker(grid, p)))
+        return NamedSharding(p.sharding.mesh, spec)
+
+    def paths(tree):
+        return [tuple(filter(None, name.split("/"))) for name in trees.names(tree)]
 
     shapes = jax.eval_shape(program, params)
     leaves, structure = jax.tree.flatten(shapes)
-    names = trees.names(shapes)
-    found = map(sharding_of, names, leaves, loops.spec_leaves(specs), inner)
+    owners = param_paths.owners(paths(shapes), paths(params))
+    found = map(sharding_of, owners, leaves, loops.spec_leaves(specs), inner)
     flat = jax.jit(lambda p: jax.tree.leaves(program(p)), out_shardings=list(found))
     return structure.unflatten(flat(params))
 

@@ -14,7 +14,7 @@ class FlatState:
 
     Attributes:
         state: the state.
-        arrays: its arrays, in the order of :class:`.layout.Arrays`.
+        arrays: its arrays, first those of :class:`.layout.Arrays`, in that order.
         kind: its structure, types and shardings; ``None`` unless all arrays are JAX's.
     """
 
@@ -46,7 +46,7 @@ class LastCall:
         self, flat: FlatState, variant: Variant, layout: Layout, arrays: Arrays
     ) -> None:
         """Take a checked state, and the arrays that the program gets for it."""
-        pairs = itertools.zip_longest(flat.arrays, itertools.chain(*arrays))
+        pairs = zip(flat.arrays, itertools.chain(*arrays), strict=False)
         is_unchanged = all(itertools.starmap(operator.is_, pairs))
         self._kind = flat.kind
         self._taken_by = (variant, layout) if is_unchanged and flat.kind else None

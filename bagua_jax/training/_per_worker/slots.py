@@ -30,13 +30,11 @@ class Slot(NamedTuple):
 class Shard(NamedTuple):
     """A device's part of a parameter."""
 
-    path: tuple
     shape: tuple[int, ...]
     spec: P  # of the parameter, over the devices of a worker
 
 
 def slot_of(
-    path: tuple,
     shape: tuple[int, ...],
     axes: tuple[str, ...],
     params: Iterable[Shard],
@@ -45,16 +43,14 @@ def slot_of(
     """Lay out an array of an algorithm's state.
 
     Args:
-        path: its place in the state.
         shape: its shape on a device.
         axes: the axes inside a worker along which it differs.
-        params: the parameters.
+        params: the parameters that it may be like; the first that fits is taken.
         workers: the workers' axis, if it needs a row for each of them.
     """
     leading: list[Any] = [] if workers is None else [workers]
     for p in params if axes else ():
-        is_like = path[len(path) - len(p.path) :] == p.path and shape == p.shape
-        if is_like and set(sum(mesh_axes.to_layout(p.spec), ())) == set(axes):
+        if shape == p.shape and set(sum(mesh_axes.to_layout(p.spec), ())) == set(axes):
             return Slot(P(*leading, *p.spec), len(leading))  # such as error feedback
     leading += [axes] if axes else []  # such as the state of a compressor
     return Slot(P(*leading), len(leading))

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import mesh_axes
+from bagua_jax._internal import mesh_axes, param_paths
 from bagua_jax.training._per_worker import slots
 from bagua_jax.training._per_worker.slots import Slot
 
@@ -139,8 +139,8 @@ def init(
     """
     paths, structure = jax.tree.flatten_with_path(params)
     shards = [
-        slots.Shard(path, group.shard_shape(jnp.shape(x), slot.spec), slot.spec)
-        for (path, x), slot in zip(paths, group.param_slots, strict=True)
+        slots.Shard(group.shard_shape(jnp.shape(x), slot.spec), slot.spec)
+        for (_, x), slot in zip(paths, group.param_slots, strict=True)
     ]
     arrays = [jnp.asarray(x) for _, x in paths]
     types = [
@@ -149,8 +149,13 @@ def init(
     ]
     state = jax.eval_shape(tx.init, structure.unflatten(types))
     leaves, form = jax.tree.flatten_with_path(state)
-    alike = [] if stacks_all else shards
-    found = [slots.slot_of(path, x.shape, group.axes, alike) for path, x in leaves]
+    endings = param_paths.endings(dict(leaves), () if stacks_all else dict(paths))
+    # This state continues only on the same shards, so any spec that fits can store a
+    # leaf. Checkpoints have that of the first parameter.
+    found = [
+        slots.slot_of(x.shape, group.axes, [shards[k] for k in sorted(alike)])
+        for (_, x), alike in zip(leaves, endings, strict=True)
+    ]
 
     def start(arrays):
         return [

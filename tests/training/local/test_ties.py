@@ -263,9 +263,9 @@ def test_the_sharding_inside_a_worker_changes_no_number(algorithm):
     assert distance(sharded, whole) < 1e-4
 
 
-def test_an_outer_optimizer_with_statistics_of_shards_causes_a_warning():
+def test_an_outer_optimizer_with_statistics_of_shards_is_refused():
     algorithm = diloco(1, outer_optimizer=optax.novograd(0.1))
-    with pytest.warns(UserWarning, match="sees one shard.*Replicate"):
+    with pytest.raises(ValueError, match="sees one shard.*Replicate"):
         _two_rounds(algorithm, P("fsdp"))
     _two_rounds(algorithm, P())
 

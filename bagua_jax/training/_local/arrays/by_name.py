@@ -4,11 +4,10 @@ A checkpoint that is read without a target has dicts and lists in the place of a
 containers, and JAX sorts the keys of a dict.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import jax
-from jax.tree_util import KeyPath
 
 from bagua_jax.training._local.arrays import trees
 
@@ -44,19 +43,6 @@ def arranged(tree: Any, like: Any) -> Any:
     return node.unflatten(
         arranged(x, wanted[name]) if name in wanted else x for name, x in parts.items()
     )
-
-
-def owner(path: KeyPath, params: Iterable[KeyPath]) -> int | None:
-    """Return which parameter a leaf of a state belongs to, as Adam's moments do.
-
-    It is the one with the longest path that is the end of the leaf's.
-    """
-    ends = [
-        (len(end), k)
-        for k, end in enumerate(params)
-        if len(end) <= len(path) and path[len(path) - len(end) :] == end
-    ]
-    return max(ends)[1] if ends else None
 
 
 def _children(tree: Any) -> tuple[dict[str, Any], Any]:

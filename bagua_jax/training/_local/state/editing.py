@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax.core import Tracer
 
+from bagua_jax._internal import param_paths
 from bagua_jax.training._local.analysis.tracing import Ordinary
 from bagua_jax.training._local.arrays import by_name, objects, placing, trees
 from bagua_jax.training._local.state import model_copy
@@ -88,12 +89,12 @@ def _describe(state: Any, old: Ordinary, layout: Layout) -> tuple[list, Ordinary
             f"lambda s: s.replace(params=restored); got {type(tree).__name__}."
         )
     params = layout.pick(old.types)
-    paths = trees.paths(layout.params.structure)
+    paths = form.pick(trees.paths(form.structure))
+    owners = param_paths.owners(paths, trees.paths(layout.params.structure))
 
-    def type_of(path, x):
+    def type_of(path, x, p):
         name = jax.tree_util.keystr(path)
         if name not in types:
-            p = by_name.owner(path, paths)
             if p is None or params[p].shape != jnp.shape(x):
                 return trees.type_of(x)
             return trees.type_of(x).update(sharding=params[p].sharding)
@@ -104,7 +105,7 @@ def _describe(state: Any, old: Ordinary, layout: Layout) -> tuple[list, Ordinary
             )
         return types[name]
 
-    new = map(type_of, form.pick(trees.paths(form.structure)), arrays)
+    new = map(type_of, paths, arrays, owners)
     return arrays, Ordinary(view, form, list(new))
 
 

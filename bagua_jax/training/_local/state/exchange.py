@@ -13,7 +13,7 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
-from bagua_jax._internal import precision
+from bagua_jax._internal import param_paths, precision
 from bagua_jax._internal.extra_args import accepting
 from bagua_jax._internal.jaxprs import rewriting
 from bagua_jax._internal.workarounds import differences
@@ -35,6 +35,9 @@ class Exchange:
         param_slots: the layout of each parameter.
         slots: the layout of each array of the algorithm's state.
         structure: the tree of that state.
+        owners: for each of its arrays, the parameter that it belongs to, if any.
+        similar: the parameters whose arrays in that state could be taken for each
+            other's, such as ``kernel`` and ``out/kernel`` of one size, with specs.
     """
 
     def __init__(
@@ -62,6 +65,8 @@ class Exchange:
         ]
         self.slots: list[Slot] = []
         self.structure: Any = None
+        self.owners: list[int | None] = []
+        self.similar: dict[str, P] = {}
         self._key_kinds: list[Any] = []  # for each array of the state; None if no key
         self._infer_slots()
 
@@ -153,9 +158,15 @@ class Exchange:
                     break
             algorithm_checks.require_own_updates(updates, self.peers)
             leaves, self.structure = jax.tree.flatten_with_path(state)
-            pairs = zip(jax.tree.leaves_with_path(params), self._inner, strict=True)
-            models = [slots.Shard(path, p.shape, spec) for (path, p), spec in pairs]
-            self.slots = [self._slot(path, x, models) for path, x in leaves]
+            endings = param_paths.endings(dict(leaves), trees.paths(self._structure))
+            self.owners = [found[0] if found else None for found in endings]
+            self.similar = self._similar(endings)
+            shapes = map(jnp.shape, jax.tree.leaves(params))
+            shards = list(map(slots.Shard, shapes, self._inner))
+            self.slots = [
+                self._slot(x, [shards[p] for p in found[:1]])
+                for (_, x), found in zip(leaves, endings, strict=True)
+            ]
             self._key_kinds = [
                 jax.random.key_impl(x) if trees.is_key(x) else None for _, x in leaves
             ]
@@ -175,10 +186,23 @@ class Exchange:
         axes = [axis for axis in mesh.axis_names if axis not in for_whole_leaves]
         algorithm_checks.require_axes(traced.jaxpr, axes, self.peers)
 
-    def _slot(self, path: tuple, x: jax.Array, params: list[slots.Shard]) -> Slot:
+    def _similar(self, endings: list[list[int]]) -> dict[str, P]:
+        """Find :attr:`similar`. The names depend on no sharding, so on no mesh."""
+        kinds = [(t.ndim, t.size) for t in self._types]
+        similar = {
+            p
+            for found in endings
+            if any(k < found[0] and kinds[k] == kinds[found[0]] for k in found)
+            for p in found
+        }
+        paths = trees.paths(self._structure)
+        name = functools.partial(jax.tree_util.keystr, simple=True, separator="/")
+        return {name(paths[p]): self._inner[p] for p in sorted(similar)}
+
+    def _slot(self, x: jax.Array, params: list[slots.Shard]) -> Slot:
         axes, workers = primitives.varying_axes(x), set(self.peers.axes)
         rows = self.peers.axis_name if axes & workers else None
-        return slots.slot_of(path, x.shape, tuple(sorted(axes - workers)), params, rows)
+        return slots.slot_of(x.shape, tuple(sorted(axes - workers)), params, rows)
 
     def mapped(self, fn: Callable[..., Any], inputs: tuple, outputs: Any) -> Callable:
         """Map a function of lists of arrays over all devices, given their slots."""

@@ -5,7 +5,7 @@ import functools
 import math
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, NamedTuple, NotRequired, TypedDict
 
 import jax
 import jax.numpy as jnp
@@ -33,12 +33,15 @@ class LocalState(TypedDict):
     each: Any  # the trainer's state; leaves that can differ are [n, ...]
     exchange: Any  # the algorithm's state, with its keys as integers
     remainder: list  # float32 [n, ...]: the rounding error of each narrower parameter
+    # Only if `Exchange.similar` has names: [{name: 0}, ...]. It says that the arrays of
+    # these parameters in "exchange" have the sharding of their own parameter.
+    similar: NotRequired[list]
 
 
 def is_local_state(state: Any) -> bool:
     """Return whether a state is that of all workers, and not an ordinary one."""
     keys = set(state) if isinstance(state, dict) else set()
-    return {"each"} <= keys <= {"each", "exchange", "remainder"} and len(keys) > 1
+    return {"each"} <= keys <= LocalState.__annotations__.keys() and len(keys) > 1
 
 
 class Arrays(NamedTuple):
@@ -246,11 +249,18 @@ class Layout:
 
     def as_state(self, arrays: Arrays) -> LocalState:
         """Return the state with these arrays, wherever they are."""
-        return {
+        state: LocalState = {
             "each": self.ordinary.form.unflatten(arrays.each),
             "exchange": self.exchange.structure.unflatten(arrays.exchange),
             "remainder": arrays.remainder,
         }
+        if names := self.exchange.similar:
+            zero = jax.ShapeDtypeStruct((), jnp.int32)
+            is_abstract = isinstance(arrays.each[0], jax.ShapeDtypeStruct)
+            zero = zero if is_abstract else jax.device_put(np.int32(0))
+            zero = placing.put(zero, self.on_home(P()))
+            state["similar"] = [{name: zero} for name in names]
+        return state
 
     def to_home(self, tree: Any) -> Any:
         """Move arrays to the mesh on which the user has them."""
@@ -274,6 +284,14 @@ class Layout:
             like = self.exchange.structure.unflatten(self.types.exchange)
             exchange = added_fields.match(state["exchange"], like, jnp.zeros_like)
             state = {**state, "exchange": exchange}
+        names = self.exchange.similar
+        if "similar" not in state and len(set(names.values())) > 1:
+            raise ValueError(
+                "local_training: this state has no entry 'similar', so the algorithm's "
+                f"arrays of {' and '.join([*names][:2])} may be stored in "
+                "each other's sharding. Open it on the mesh that saved it, with "
+                "bagua_jax.saving.upgrade(state, step.abstract())."
+            )
         arrays = Arrays(
             trees.flatten(state["each"])[0],
             *(jax.tree.leaves(state.get(key)) for key in Arrays._fields[1:]),

@@ -14,7 +14,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import precision
 from bagua_jax._internal.complex_pairs import is_complex
-from bagua_jax.training._local.arrays import by_name, placing, trees
+from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.state.layout import Arrays, Layout
 
 
@@ -79,10 +79,8 @@ def follow(
             share = layout.to_host(share, P(*layout.exchange.param_slots[p].spec[1:]))
         of_weights[p] = share
         of_arrays[p] = float(shares[k].of_array)
-    params = trees.paths(layout.params.structure)
 
-    def followed(path, slot, x, before, after):
-        p = by_name.owner(path, params)
+    def followed(p, slot, x, before, after):
         shape = x.shape[slot.leading :]
         if not trees.is_float(x) or (p is not None and p not in of_weights):
             return x
@@ -91,11 +89,11 @@ def follow(
         share = max(of_arrays.values()) if p is None else of_arrays[p]
         return _moved(x, before, after, share) if shape else x
 
-    paths = trees.paths(layout.exchange.structure)
+    exchange = layout.exchange
     edited = layout.start_exchange_at_mean(arrays)
     states = arrays.exchange, unedited or edited, edited
     with placing.context(layout.host):
-        state = list(map(followed, paths, layout.exchange.slots, *states))
+        state = list(map(followed, exchange.owners, exchange.slots, *states))
     return layout.put(arrays._replace(exchange=state))
 
 

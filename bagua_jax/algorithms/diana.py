@@ -68,9 +68,7 @@ def diana(
     compression noise.
 
     Args:
-        compressor: C, unbiased and stateless. For the paper's independent draws,
-            ``randk`` needs ``mask="private"``. Its default mask is common to all
-            workers, which gives up to n times the variance.
+        compressor: C, unbiased and stateless.
         alpha: step size of the shifts, in (0, 1]. ``None`` uses 1/(1 + omega), where
             omega is the compressor's relative error variance for a vector of the
             bucket's length. The compressor's ``facts`` must then state omega.

@@ -46,6 +46,8 @@ class CompressorFacts(NamedTuple):
             and values beyond the largest are not finite. ``None`` if there is a scale.
         quantizer: the compressor for the values that a sparsifier keeps, as
             in ``chain``.
+        own_draws: whether workers draw their own random numbers in ``mean_and_own``,
+            although a common draw would let them sum their payloads.
     """
 
     name: str
@@ -61,6 +63,12 @@ class CompressorFacts(NamedTuple):
     max_error: float | None = None
     range: tuple[float, float] | None = None
     quantizer: "Compressor | None" = None
+    own_draws: bool = False
+
+    @property
+    def _is_summed(self) -> bool:
+        """Whether ``mean_and_own`` gives all workers one key, and sums the payloads."""
+        return self.linear and not self.own_draws
 
 
 class Compressor(NamedTuple):

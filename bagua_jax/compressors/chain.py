@@ -149,6 +149,7 @@ def chain(
             + second.payload_bytes(sparse_shapes(like).values)
         ),
         linear=first.linear and second.linear,
+        own_draws=first.own_draws or second.own_draws,
         source="derived; an upper bound",
         assumes="; ".join(filter(None, (first.assumes, second.assumes))),
         range=second.range,

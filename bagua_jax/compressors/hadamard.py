@@ -149,6 +149,7 @@ def hadamard(
             facts.payload_bytes(rotated_like(like)) + (8 if randomized else 0)
         ),
         linear=facts.linear and not randomized,
+        own_draws=facts.own_draws,
         source=f"rotations preserve norms; {facts.source}",
         attained=attained,
         assumes=facts.assumes,

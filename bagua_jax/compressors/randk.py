@@ -34,7 +34,7 @@ class RandKPayload(NamedTuple):
 
 def randk(
     ratio: float = 0.01,
-    mask: Literal["shared", "private"] = "shared",
+    mask: Literal["shared", "private"] | None = None,
     scaled: bool = True,
 ) -> Compressor:
     r"""Keep k elements drawn uniformly at random.
@@ -48,16 +48,18 @@ def randk(
 
     Args:
         ratio: rho, the kept fraction, in (0, 1]; at least one element is kept. Static.
-        mask: ``"shared"`` for payloads that may be summed if all workers use the same
-            key, as in ``linear_mean``; ``"private"`` for a smaller seed, if each worker
-            draws its own mask. The algorithm's keys decide whether masks differ.
+        mask: by default each worker draws its own mask, as the papers of ``diana`` and
+            ``marina`` assume. Only ``linear_mean`` and the plan ``"linear_sum"``, which
+            ``compressed_mean`` chooses, have one mask for all. ``"shared"`` also gives
+            ``mean_and_own`` one mask, so it needs only an all-reduce, but has up to n
+            times the variance. ``"private"`` has a smaller seed, and cannot be summed.
         scaled: multiply by d/k, which makes it unbiased. Without scaling it is a
             contraction, which error feedback needs.
 
     Returns:
         A compressor, unbiased if scaled; needs a key. Payload: k values (float32), and
-        a seed of 8 bytes (private) or 20 bytes (shared): 4 k + 8 or 4 k + 20 bytes. A
-        shared seed is sent as five float32 (the constant 1 and the seed's four bytes),
+        a seed of 8 bytes (private) or else 20 bytes: 4 k + 8 or 4 k + 20 bytes. The
+        long seed is sent as five float32 (the constant 1 and the seed's four bytes),
         so that it can be decoded from the sum or mean of up to 65536 equal seeds.
 
     Raises:
@@ -89,7 +91,7 @@ def randk(
     require_choice(
         "randk",
         "mask",
-        mask,
+        "shared" if mask is None else mask,
         ("shared", "private"),
         "A shared mask allows linear_mean, a private mask has a smaller seed.",
     )
@@ -98,8 +100,8 @@ def randk(
             f"randk: scaled must be True or False, got {scaled!r}. True is unbiased, "
             "False is what error feedback needs."
         )
-    shared = mask == "shared"
-    name = f"randk({ratio}, mask={mask}, scaled={scaled})"
+    shared = mask != "private"
+    name = f"randk({ratio}, {f'mask={mask}, ' if mask else ''}scaled={scaled})"
 
     def factor(d: int) -> float:
         return d / kept(ratio, d)
@@ -126,6 +128,7 @@ def randk(
             + (20 if shared else 8)
         ),
         linear=shared,
+        own_draws=mask is None,
         source="exact for every x",
         attained=np.ones,
     )

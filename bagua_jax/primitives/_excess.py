@@ -40,7 +40,7 @@ def warn_of_excess(
     if sum(layout.sizes) < _MIN_SIZE_TO_WARN or compressor.facts.name == "identity":
         return False
     n = num_peers(axis_name, caller)
-    plan = plan or ("linear_sum" if compressor.facts.linear else "all_gather")
+    plan = plan or ("linear_sum" if compressor.facts._is_summed else "all_gather")
 
     def sent_by(plan: Plan) -> float:
         parts = n if plan in ("scatter_reduce", "ring") else 1

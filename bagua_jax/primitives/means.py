@@ -317,7 +317,8 @@ def mean_and_own(
         The mean [N] in float32 or wider, invariant; and C(x_j) of this worker, varying.
 
     Communication:
-        One all-gather of the payload; one all-reduce if payloads may be summed.
+        One all-gather of the payload. One all-reduce if payloads may be summed, as
+        those of ``randk(mask="shared")``.
 
     Raises:
         NameError: if the axis is not mapped here.
@@ -328,7 +329,7 @@ def mean_and_own(
     x = x.astype(wide_dtype(x))
     if x.size == 0:
         return empty_like(x), worker_local(empty_like(x), axis_name)
-    if compressor.facts.linear:
+    if compressor.facts._is_summed:
         payload, _ = encoded(compressor, key, x)
         mean = compressor.decompress(
             lax.pmean(_weighted_terms(payload, weight), axis_name), x

@@ -337,8 +337,8 @@ def _ef21_sgdm(
 
 def _difference_model(setting, make, compressor, **options) -> _Model:
     options["message"] = _message_model(setting, compressor)
-    options["common"] = compressor.facts.linear
-    plan = "linear_sum" if compressor.facts.linear else "all_gather"
+    options["common"] = compressor.facts._is_summed
+    plan = "linear_sum" if compressor.facts._is_summed else "all_gather"
     return _averaging_model(
         setting, make, _compressed_bytes(setting, compressor, plan), **options
     )

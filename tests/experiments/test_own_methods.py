@@ -114,7 +114,7 @@ def models(lines):
 def test_a_published_method_equals_numpy(lab, plain, name, epochs):
     algorithm = {"name": f"own_methods:{name}"}
     if name == "fedpaq":
-        algorithm["compressor"] = "randk(0.5)"
+        algorithm["compressor"] = "randk(0.5, mask=shared)"
     if not epochs:
         algorithm["period" if name == "fedpaq" else "local_steps"] = 3
     lines = run(

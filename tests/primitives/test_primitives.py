@@ -1546,7 +1546,7 @@ def test_mean_and_own_returns_the_mean_and_the_workers_own_decoded_vector(place,
 
 def test_mean_and_own_uses_a_sum_for_linear_compressors():
     """With a shared mask all workers send the same positions, so all-reduce works."""
-    x, shared = random(4, 40), compressors.randk(0.25)
+    x, shared = random(4, 40), compressors.randk(0.25, mask="shared")
 
     @functools.partial(jax.vmap, axis_name="w", in_axes=(0, None))
     def program(x, key):

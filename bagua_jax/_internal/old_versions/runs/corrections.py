@@ -133,6 +133,17 @@ _HAS_SCHEDULE = r"""^\w+\(\s*(learning_rate=)?[a-z]+\(|'learning_rate': ['{]"""
 
 ROWS = (
     # --- 0.17 ---
+    Correction(
+        "0.17",
+        "a regression whose first weights made SGD unstable",
+        {"table.label_scale": True, "optimizer.name": ("sgd",)}
+        | {"task": Not(r"layers\s*=\s*0")},
+    ),
+    Correction(
+        "0.17",
+        "a column of ids among the features, which can give the label away",
+        {"table.features": r"(?i:'(.*[ _])?(id|idx|index|nr|row)')|[a-z]I[Dd]'"},
+    ),
     # --- 0.14 ---
     Correction(
         "0.14",

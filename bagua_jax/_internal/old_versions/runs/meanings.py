@@ -36,6 +36,7 @@ class Default(NamedTuple):
 
 
 _COCKTAIL = "chain(topk(0.5), blockwise(bits=8, block=128, rounding=nearest))"
+_DIFFERENCES = "diana", "marina", "ef21", "ef21_sgdm"
 
 DEFAULTS = (
     Default("0.2", "diloco", "plan", "scatter_reduce", needs="compressor"),
@@ -53,7 +54,7 @@ DEFAULTS = (
     Default("0.17", "cocktail_sgd", "compressor", _COCKTAIL),
     Default("0.17", "chain", "quantizer", "blockwise", position=1),
     Default("0.17", "blockwise", "keep_zero", False),
-    Default("0.17", "randk", "mask", "shared", position=1, within=("diana", "marina")),
+    Default("0.17", "randk", "mask", "shared", position=1, within=_DIFFERENCES),
 )
 """They apply in this order, so a later row also completes the value of an earlier."""
 

@@ -57,7 +57,7 @@ class Case(NamedTuple):
         return 40 if self.random else 160
 
 
-SHARED = compressors.randk(0.25)
+SHARED = compressors.randk(0.25, mask="shared")
 PRIVATE = compressors.randk(0.25, mask="private")
 HALF = compressors.randk(0.5, mask="private", scaled=False)
 IDENTITY = compressors.identity()

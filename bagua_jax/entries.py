@@ -287,8 +287,8 @@ def algorithm(
 
     Returns:
         A decorator, which must be above all other decorators. The transforms of the
-        decorated function warn if they are in the wrong place of a chain, and pass a
-        tree without elements through.
+        decorated function refuse the wrong place in a chain, and pass a tree without
+        elements through.
         Docstrings of this library get the lines that most algorithms share, from
         ``bagua_jax/_docstrings.py``.
 

@@ -8,7 +8,7 @@ import optax
 
 from bagua_jax import branches, primitives
 from bagua_jax._internal import precision
-from bagua_jax._internal.in_optax import effects
+from bagua_jax._internal.in_optax import effects, place
 from bagua_jax._internal.warning import warn
 from bagua_jax.algorithms import _first_update, gradients
 from bagua_jax.buckets import DEFAULT_BUCKET_BYTES
@@ -75,9 +75,8 @@ def acco(
     Returns:
         ``update`` needs ``params``. The parameters are usable after every step. After
         even steps, counted from 0, they are the committed parameters, and after odd
-        steps an estimate. Both are computed from the state, so the next step undoes a
-        later transform, such as ``optax.add_decayed_weights`` after this one in a
-        chain. Pass ``inner_optimizer=optax.adamw(rate, weight_decay=...)`` instead.
+        steps an estimate. Both are computed from the state, so weight decay belongs in
+        ``inner_optimizer``; ``update`` refuses it later in a chain.
 
     Communication:
         For each bucket and half-batch one all-reduce of the gradient, needed one step
@@ -140,6 +139,8 @@ def acco(
                 f"{caller}: it moves the parameters to an estimate and back, and "
                 "params is None. Call tx.update(updates, state, params)."
             )
+        cure = "Put it into inner_optimizer, as in optax.adamw(rate, weight_decay=...)."
+        place.require_none_undone(caller, grads, cure)
         state = _first_update.renewed(
             state, "committed", params, axis_name, caller="acco"
         )

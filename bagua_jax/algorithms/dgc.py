@@ -124,6 +124,7 @@ def dgc(
         return jax.tree.map(lambda g: (g * scale).astype(g.dtype), grads)
 
     def step(grads, state, params, plan):
+        own_momentum.check_chain(caller, momentum, grads)
         warn_of_zeros(caller, axis_name, *state)
 
         def exchange(g, velocity, error):

@@ -126,6 +126,7 @@ def ef21_sgdm(
         )
 
     def step(grads, state, params, plan):
+        own_momentum.check_chain(caller, momentum, grads)
         grads = precision.wide(grads)
         velocity = optax.tree.update_moment(grads, state.momentum, momentum, 1)
         estimate, sent = ef21.update(velocity, TrackerState(*state[:4]))

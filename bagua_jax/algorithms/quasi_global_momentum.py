@@ -142,6 +142,7 @@ def quasi_global_momentum(
         )
 
     def step(updates, state, params, plan):
+        own_momentum.check_chain(caller, momentum, updates)
         rate = rates.at(learning_rate, state.count)
         decay = jnp.maximum(momentum, smoothing)
         factor = restarts.momentum_factor(learning_rate, state.count, decay)

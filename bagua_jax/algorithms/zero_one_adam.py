@@ -9,6 +9,7 @@ from jax import lax
 
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision, restarts
+from bagua_jax._internal.in_optax import place
 from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._storage import Storage, warn_of_zeros
@@ -123,8 +124,7 @@ def zero_one_adam(
 
     Returns:
         All workers must start from equal params. The model is computed from the state,
-        so the next step undoes a later transform, such as ``optax.add_decayed_weights``
-        after this one in a chain. Pass ``weight_decay`` instead.
+        so pass ``weight_decay`` here; ``update`` refuses it later in a chain.
 
     Communication:
         On a step of T_u one all-to-all and one all-gather of packed signs and a scale
@@ -239,6 +239,8 @@ def zero_one_adam(
         )
 
     def step(updates, state, params, plan):
+        cure = "Pass its own weight_decay, and a schedule as its learning rate."
+        place.require_none_undone(caller, updates, cure)
         warn_of_zeros(caller, axis_name, state.error)
         primitives.require_local(updates, axis_name, caller)
         plan = buckets.plan(updates, bucket_bytes, axis_name)

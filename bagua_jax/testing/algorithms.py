@@ -17,6 +17,7 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import buckets, compressors, wire
 from bagua_jax._internal import warning
 from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal.in_optax.place import unchecked
 from bagua_jax._internal.partials import unbound
 from bagua_jax._internal.replication import AxisName, worker_local
 from bagua_jax._internal.system.own_code import is_own_file
@@ -88,12 +89,12 @@ class Case:
     def chain(
         self, axis_name: AxisName = AXIS, inner: Any = None, **overrides: Any
     ) -> optax.GradientTransformationExtraArgs:
-        """Chain the transform with an optimizer, as in a training loop."""
+        """Chain the transform with an optimizer, even one that a loop would refuse."""
         tx = self.make(axis_name, **overrides)
         inner = optax.sgd(LEARNING_RATE, momentum=0.5) if inner is None else inner
         if self.placement == "gradient":
-            return optax.chain(tx, inner)
-        return optax.chain(inner, tx) if self.placement == "weight" else tx
+            return unchecked(optax.chain(tx, inner))
+        return unchecked(optax.chain(inner, tx)) if self.placement == "weight" else tx
 
 
 # --- a small problem: f_i(x) = 1/2 |x - b_i|^2 over a tree with unusual leaves --------
@@ -522,7 +523,7 @@ def wrappers_compose(case: Case, n: int) -> None:
         return jax.lax.scan(step, (x, opt), length=4)[0][0]
 
     workers = Workers.simulate(n)
-    named = run(workers, case, steps=4, tx=optax.named_chain(*parts))
+    named = run(workers, case, steps=4, tx=unchecked(optax.named_chain(*parts)))
     chex.assert_trees_all_equal(named[0], run(workers, case, steps=4)[0])
 
     mask = jax.tree.map(lambda x: x.ndim > 0, awkward())
@@ -531,7 +532,7 @@ def wrappers_compose(case: Case, n: int) -> None:
     ]
     slow = optax.MultiSteps(varying(case.chain(), AXIS), every_k_schedule=2)
     wrapped = (
-        optax.named_chain(*masked),
+        unchecked(optax.named_chain(*masked)),
         optax.GradientTransformationExtraArgs(*slow.gradient_transformation()),
         accumulate(case.chain(), 2),
     )

@@ -8,6 +8,7 @@ import optax
 
 from bagua_jax import algorithms
 from bagua_jax._internal.extra_args import starts_from_init, with_known_keywords
+from bagua_jax._internal.in_optax.place import unchecked
 from bagua_jax._internal.partials import unbound
 from bagua_jax._internal.reloading import is_same_function
 from bagua_jax.entries import Entry
@@ -102,7 +103,8 @@ def with_sgd(
     if "learning_rate" in inspect.signature(entry.factory).parameters:
         options.setdefault("learning_rate", learning_rate)
     sgd, tx = optax.sgd(learning_rate, momentum), entry.factory(**options)
-    return optax.chain(*((tx, sgd) if entry.placement == "gradient" else (sgd, tx)))
+    parts = (tx, sgd) if entry.placement == "gradient" else (sgd, tx)
+    return unchecked(optax.chain(*parts))
 
 
 def update(tx: Any, grads: Any, state: Any, params: Any, extra: dict[str, Any]) -> Any:

@@ -33,6 +33,13 @@ LOCAL = alg.local_sgd(local_steps=2, **ON)
 GOSSIP = alg.decentralized(**ON)
 QADAM = alg.qadam(0.1, warmup_steps=2, **ON)
 TRACKING = alg.gradient_tracking(0.1, **ON)
+DGC = alg.dgc(ratio=0.5, **ON)
+EF21_SGDM = alg.ef21_sgdm(compressors.topk(0.5), **ON)
+QUASI_GLOBAL = alg.quasi_global_momentum(0.1, **ON)
+ACCO = alg.acco(0.1, **ON)
+ZERO_ONE = alg.zero_one_adam(0.1, **ON)
+HEAVY = optax.sgd(0.1, momentum=0.9)
+DECAY = optax.add_decayed_weights(-0.01)
 WARMUP = optax.warmup_cosine_decay_schedule(0.0, 0.1, 2, 10)
 
 
@@ -59,7 +66,21 @@ def times(factor):
     return stateless(lambda u, p: u * jnp.broadcast_to(factor, u.shape))
 
 
-LAST, BEFORE, TWO = "must come last", "optimizer before it", "has another one"
+def sam(optimizer):
+    tx = contrib.sam(optimizer, chain(contrib.normalize(), optax.sgd(0.05)))
+    return optax.GradientTransformation(*tx)  # it refuses the argument `value`
+
+
+def with_mean_state(tx):
+    def update(updates, state, params):
+        updates, state = tx.update(updates, state, params)
+        return updates, jax.lax.pmean(state, AXIS)
+
+    return optax.GradientTransformation(tx.init, update)
+
+
+LAST, BEFORE, TWO = "must come last", "has the optimizer before it", "has another one"
+SECOND, UNDOES, LATER = "momentum=0", "undoes every exchange", "undoes a later"
 WRONG = {
     "local_sgd, sgd": (chain(LOCAL, SGD), LAST),
     "gossip, adamw": (chain(GOSSIP, optax.adamw(0.1)), LAST),
@@ -87,15 +108,34 @@ WRONG = {
     "weights last": (chain(SGD, LOCAL, times(np.linspace(0, 1, 6))), LAST),
     "scheduled, ef21": (chain(optax.adamw(WARMUP), TRACKED, optax.zero_nans()), BEFORE),
     "lion, clip, mean": (chain(optax.lion(0.1), optax.clip(1.0), MEAN), BEFORE),
-    "injected, mean": (chain(optax.inject_hyperparams(optax.sgd)(0.1), MEAN), BEFORE),
+    "injected, mean": (
+        chain(optax.inject_hyperparams(optax.sign_sgd)(0.1), MEAN),
+        BEFORE,
+    ),
     "qadam, adam": (chain(QADAM, ADAM), TWO),
     "sgd, qadam": (chain(SGD, QADAM), TWO),
     "tracking, sgd": (chain(TRACKING, SGD), TWO),
-    "mechanize": (contrib.mechanize(chain(SGD, LOCAL)), r"chain\(optax.contrib.mech"),
+    "mechanize": (contrib.mechanize(chain(SGD, LOCAL)), "Use local_sgd.* without it"),
     "schedule_free": (
         contrib.schedule_free(chain(SGD, LOCAL), 0.1),
         "the move",
     ),
+    "clip, sgd, mean": (chain(optax.clip(1.0), SGD, MEAN), BEFORE),
+    "dgc, momentum": (chain(DGC, HEAVY), SECOND),
+    "momentum, dgc": (chain(HEAVY, DGC), SECOND),
+    "dgc, nesterov": (chain(DGC, optax.sgd(WARMUP, 0.9, nesterov=True)), SECOND),
+    "dgc, lion": (chain(DGC, optax.lion(0.1)), SECOND),
+    "dgc, muon": (chain(DGC, contrib.muon(0.1)), SECOND),
+    "dgc, injected": (chain(DGC, optax.inject_hyperparams(optax.adam)(0.1)), SECOND),
+    "dgc, guarded": (chain(DGC, optax.apply_if_finite(HEAVY, 2)), SECOND),
+    "ef21_sgdm, adamw": (chain(chain(EF21_SGDM), optax.adamw(0.1)), SECOND),
+    "momentum, quasi-global": (chain(HEAVY, QUASI_GLOBAL), SECOND),
+    "cocob, local_sgd": (chain(contrib.cocob(), LOCAL), UNDOES),
+    "sam, gossip": (chain(optax.clip(1.0), sam(SGD), GOSSIP), UNDOES),
+    "mechanize, local_sgd": (chain(contrib.mechanize(ADAM), LOCAL), UNDOES),
+    "acco, decay": (chain(ACCO, DECAY), LATER),
+    "acco, schedule": (chain(ACCO, optax.scale_by_schedule(WARMUP)), LATER),
+    "zero_one_adam, decay": (chain(ZERO_ONE, optax.masked(DECAY, MATRIX)), LATER),
 }
 RIGHT = {
     "clip, mean, adam, ema": chain(optax.clip(1.0), MEAN, ADAM, optax.ema(0.9)),
@@ -120,15 +160,51 @@ RIGHT = {
         optax.masked(chain(SGD, LOCAL), MATRIX), optax.masked(SGD, VECTOR)
     ),
     "others earlier": chain(optax.masked(SGD, VECTOR), optax.masked(MEAN, MATRIX)),
+    "sgd, mean": chain(DECAY, optax.sgd(WARMUP, 0.9), MEAN),
+    "gossip, diloco": chain(SGD, GOSSIP, alg.diloco(local_steps=2, **ON)),
+    "dgc, sgd": chain(DGC, optax.clip_by_global_norm(1.0), DECAY, optax.sgd(WARMUP)),
+    "dgc without momentum": chain(alg.dgc(ratio=0.5, momentum=0, **ON), HEAVY),
+    "dgc, momentum of 0": chain(DGC, optax.sgd(0.1, momentum=0.0)),
+    "dgc, adam without b1": chain(DGC, optax.adam(0.1, b1=0.0)),
+    "dgc, rmsprop": chain(DGC, optax.rmsprop(0.1, centered=True)),
+    "dgc, injected rate": chain(DGC, optax.inject_hyperparams(optax.sgd)(0.1)),
+    "dgc, micro-batches": chain(DGC, optax.MultiSteps(SGD, 2), optax.apply_every(2)),
+    "dgc, plateau": chain(DGC, SGD, contrib.reduce_on_plateau()),
+    "dgc for others": chain(
+        optax.masked(chain(DGC, SGD), MATRIX), optax.masked(HEAVY, VECTOR)
+    ),
+    "cocob for others": chain(
+        optax.partition({True: SGD, False: contrib.cocob()}, MATRIX),
+        optax.masked(LOCAL, MATRIX),
+    ),
+    "cocob with its state exchanged": chain(with_mean_state(contrib.cocob()), LOCAL),
+    "decay, acco": chain(optax.add_decayed_weights(0.01), ACCO, optax.zero_nans()),
+    "zero_one_adam, no decay": chain(ZERO_ONE, optax.add_decayed_weights(0.0)),
+    "qadam, decay": chain(QADAM, DECAY),
 }
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_a_chain_in_the_wrong_order_warns(name):
+def test_a_chain_in_the_wrong_order_is_refused_in_every_call(name):
     tx, message = WRONG[name]
-    with pytest.warns(UserWarning, match=message) as said:
-        trace(tx)
-    assert said[0].filename == __file__
+    for _ in range(2):
+        with pytest.raises(ValueError, match=message):
+            trace(tx)
+
+
+def test_sgd_before_the_mean_takes_the_steps_of_the_mean_gradient():
+    assert_equals_the_mean_gradient(lambda m: chain(HEAVY, m), MEAN)
+
+
+def test_opaque_sam_may_wrap_the_exchange():
+    tx = contrib.sam(chain(MEAN, SGD), optax.sgd(0.5), opaque_mode=True)
+
+    def step(target):
+        x, grad_fn = jnp.zeros(()), lambda x, _: x - target
+        return tx.update(x - target, tx.init(x), x, grad_fn=grad_fn)[0]
+
+    updates = jax.vmap(step, axis_name=AXIS)(jnp.array([1.0, 3.0]))
+    np.testing.assert_allclose(updates, [0.1 * 1.5 * 2] * 2, rtol=1e-6)
 
 
 @pytest.mark.parametrize("name", RIGHT)
@@ -144,7 +220,7 @@ def test_every_algorithm_knows_its_place_on_devices(row):
     if row.algorithm in ("adasum", "delayed_gradients"):  # defined in both places
         trace(other, devices=True)
     else:
-        with pytest.warns(UserWarning, match=f"^{row.algorithm}: it "):
+        with pytest.raises(ValueError, match=f"^{row.algorithm}: it "):
             trace(other, devices=True)
     with jax.checking_leaks():
         trace(chain(optax.clip(1.0), row.chain(AXIS), optax.identity()), devices=True)
@@ -157,7 +233,7 @@ def test_a_custom_algorithm_knows_its_place(monkeypatch):
     def meet(*, axis_name):
         return stateless(lambda u, p: jax.lax.pmean(p + u, axis_name) - p)
 
-    with pytest.warns(UserWarning, match="^meet: it must come last"):
+    with pytest.raises(ValueError, match="^meet: it must come last"):
         trace(chain(meet(**ON), SGD))
     trace(chain(SGD, meet(**ON)))
 
@@ -237,11 +313,6 @@ def by_ndim(tree):
 
 def every_other(step, **_):
     return step % 2 == 0
-
-
-def sam(optimizer):
-    tx = contrib.sam(optimizer, chain(contrib.normalize(), optax.sgd(0.05)))
-    return optax.GradientTransformation(*tx)  # it refuses the argument `value`
 
 
 RANK = {"galore": {"rank": 1}}  # these gradients have no further singular vectors
@@ -345,7 +416,7 @@ def skipping(m):
 
 
 # The cures with "before" are rows of WRAPPERS; test_guards.py runs the others.
-WARNED = {
+READING = {
     "mechanize": lambda m: contrib.mechanize(chain(m, ADAM)),
     "sam": lambda m: sam(chain(m, SGD)),
     "galore": lambda m: contrib.galore(0.1, rank=2, base_optimizer=m),
@@ -356,11 +427,11 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize("name", [x for x in WARNED if hasattr(contrib, x)])
-def test_a_wrapper_that_reads_the_local_gradient_warns(name):
+@pytest.mark.parametrize("name", [x for x in READING if hasattr(contrib, x)])
+def test_a_wrapper_that_reads_the_local_gradient_is_refused(name):
     cure = rf"optax.chain\(gradient_allreduce\(...\), optax.contrib.{name}\("
-    with pytest.warns(UserWarning, match=cure):
-        trace(chain(WARNED[name](MEAN)))
+    with pytest.raises(ValueError, match=cure):
+        trace(chain(READING[name](MEAN)))
 
 
 @pytest.mark.parametrize("name", REFUSED)

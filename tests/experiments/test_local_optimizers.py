@@ -12,7 +12,7 @@ import pytest
 from any_optimizer import ALGORITHMS, OPTIMIZERS, START, N
 
 import bagua_jax
-from bagua_jax import Workers, algorithms
+from bagua_jax import Workers, algorithms, experiments
 from bagua_jax.experiments import config
 from bagua_jax.experiments.config import catalog, optimizers
 from bagua_jax.experiments.runs._files import checkpoint, migrations
@@ -66,14 +66,11 @@ def test_the_plain_loop_has_every_optimizer_of_configs():
 @pytest.mark.parametrize(
     ("algorithm", "where"), [("local_sgd", "simulate"), ("decentralized", "devices")]
 )
-@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize("name", [x for x in OPTIMIZERS if x not in plain.TAKING_BACK])
 def test_an_optimizer_equals_the_plain_loop_and_resumes(lab, name, algorithm, where):
     fields = fields_of(name, algorithm) | {"where": where}
-    with warnings.catch_warnings():
-        if name in plain.TAKING_BACK:
-            warnings.filterwarnings("ignore", ".* undoes every exchange")
-        plain.assert_trained(train(lab, **fields), plain.train(name, algorithm))
-        assert_continues_to_the_same_bits(lab, **fields)
+    plain.assert_trained(train(lab, **fields), plain.train(name, algorithm))
+    assert_continues_to_the_same_bits(lab, **fields)
 
 
 @pytest.mark.release
@@ -119,13 +116,26 @@ def resolve(fields):
 @pytest.mark.quick
 @pytest.mark.release_except("cocob", "sam")
 @pytest.mark.parametrize("name", sorted(OPTIMIZERS.keys() & plain.TAKING_BACK))
-def test_an_optimizer_that_undoes_the_exchange_is_named(name):
-    with pytest.warns(UserWarning, match=f"{name} computes .* client_optimizer: reset"):
+def test_an_optimizer_that_undoes_the_exchange_is_refused(name):
+    with pytest.raises(config.ConfigError, match=f"{name} computes .*: reset"):
         resolve(fields_of(name, "local_sgd"))
-    with pytest.warns(UserWarning, match=r"undoes every exchange.* like sgd\.$"):
+    with pytest.raises(
+        config.ConfigError, match=r"undoes every exchange.* like sgd\.$"
+    ):
         resolve(fields_of(name, "decentralized") | RESET)
     resolve(fields_of(name, "local_sgd") | RESET)
     resolve(fields_of(name, "gradient_allreduce"))
+
+
+def test_a_stored_run_of_such_a_config_opens(lab, monkeypatch):
+    fields = fields_of("cocob", "local_sgd")
+    with monkeypatch.context() as without_checks:
+        without_checks.setattr(catalog, "try_out", lambda run: None)
+        stored = train(lab, **fields)
+    assert lab.run(**fields)[0] == 2
+    (run,) = experiments.load(lab.folder("it"))
+    np.testing.assert_allclose(run.model()["w"], stored["w"].mean(0), atol=1e-6)
+    assert lab.main("compare", str(lab.folder("it")))[0] == 0
 
 
 # --- client_optimizer: reset ---
@@ -248,12 +258,12 @@ def test_the_advised_config_gives_the_model_of_local_training_on_nodes(lab):
 
 
 @pytest.mark.release
-def test_tune_keeps_every_proposal_in_spite_of_both_warnings(lab):
-    entry = {"name": "decentralized", "bucket_bytes": 2**20}
-    fields = {"algorithms": [entry], "optimizer": "cocob(1.0)", "steps": 16}
-    path = lab.config(**fields, where="simulate", per_node=2, output=str(lab.root))
+def test_tune_keeps_every_proposal_in_spite_of_the_warning(lab):
+    fields = {"algorithms": [{"name": "decentralized", "bucket_bytes": 2**20}]}
+    path = lab.config(
+        **fields, steps=16, where="simulate", per_node=2, output=str(lab.root)
+    )
     flags = "--cluster 2x2 --compute 0.1 --target 1e9 --seeds 1".split()
     with warnings.catch_warnings(action="default"):
-        status, out, said = lab.main("tune", path, *flags)
+        status, out, _ = lab.main("tune", path, *flags)
     assert status == 0 and "decentralized: 3 settings" in out
-    assert "undoes every exchange" in said

@@ -46,18 +46,23 @@ WITH_MOMENTUM = [
 
 
 @pytest.mark.parametrize("name", WITH_MOMENTUM)
-def test_a_method_with_its_own_momentum_warns_of_a_second_one(name):
+def test_a_method_with_its_own_momentum_refuses_a_second_one(name):
     entry = config.read_yaml(examples._as_entry(name))
-    with pytest.warns(UserWarning, match="on top of .* momentum of 0.8.*`momentum: 0`"):
+    with pytest.raises(config.ConfigError, match="on top of .* 0.8.*`momentum: 0`"):
         catalog.resolve(experiment(entry, optimizer={"momentum": 0.8}))
     catalog.resolve(experiment(entry, optimizer={"momentum": 0}))
 
 
 def test_the_momentum_of_adam_counts_but_a_method_may_have_none():
-    with pytest.warns(UserWarning, match=r"b1 of 0.9.*--optimizer.b1 0\."):
+    with pytest.raises(config.ConfigError, match=r"b1 of 0.9.*--optimizer.b1 0\."):
         catalog.resolve(experiment("dgc", optimizer="adam(0.01)"))
     catalog.resolve(experiment("dgc", optimizer="adam(0.01, b1=0)"))
     catalog.resolve(experiment("dgc(momentum=0)", optimizer={"momentum": 0.9}))
+
+
+def test_the_momentum_of_a_custom_optimizer_counts():
+    with pytest.raises(config.ConfigError, match="dgc: its momentum comes on top"):
+        catalog.resolve(experiment("dgc", optimizer="any_optimizer:apply_if_finite"))
 
 
 # --- an entry's optimizer ---

@@ -1,7 +1,5 @@
 """Every optimizer of optax equals a plain loop, with every kind of exchange."""
 
-import contextlib
-
 import any_optimizer as plain
 import jax
 import jax.numpy as jnp
@@ -84,9 +82,7 @@ def by_local_training(name, algorithm):
         params=lambda state: state[0],
         batch_axes=0,
     )
-    warns = pytest.warns(UserWarning, match="undoes every exchange")
-    with warns if name in plain.TAKING_BACK else contextlib.nullcontext():
-        return last_state(step, first_state(tx))["each"][0]
+    return last_state(step, first_state(tx))["each"][0]
 
 
 @pytest.mark.release_except(
@@ -106,7 +102,11 @@ def by_local_training(name, algorithm):
 )
 @pytest.mark.parametrize("name", [x for x in OPTIMIZERS if x != "constant_pause"])
 def test_an_optimizer_equals_the_plain_loop(name, way, algorithm):
-    plain.assert_trained(way(name, algorithm), plain.train(name, algorithm))
+    if name in plain.TAKING_BACK and algorithm != "gradient_allreduce":
+        with pytest.raises(ValueError, match="undoes every exchange"):
+            way(name, algorithm)
+    else:
+        plain.assert_trained(way(name, algorithm), plain.train(name, algorithm))
 
 
 @pytest.mark.release

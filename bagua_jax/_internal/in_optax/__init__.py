@@ -1,6 +1,6 @@
 """What every registered algorithm does to fit among the transforms of optax.
 
-:mod:`.place` warns of a wrong place in a chain, :mod:`.effects` finds out what the
+:mod:`.place` refuses a wrong place in a chain, :mod:`.effects` finds out what the
 other transforms do, and :mod:`.purity` which of them it may trace. :mod:`.templates`
 serves ``optax.tree.map_params``.
 :mod:`.per_worker` types an optimizer before an exchange of models, and
@@ -24,9 +24,6 @@ _SCOPE = "algorithm."  # of an update's operations; profiles show it
 
 PLACEMENTS: dict[str, str] = {}
 """The placement of each algorithm, by the name scope of its ``update``."""
-
-MISPLACED = "misplaced_exchange_of_models"
-"""A name scope inside of that one, if the chain changes the algorithm's result."""
 
 
 def fitted(
@@ -85,14 +82,12 @@ def _fitted_init(init: Any, algorithm: place.Algorithm, /, *args, **kwargs) -> A
 def _fitted_update(update: Any, algorithm: place.Algorithm, /, *args, **kwargs) -> Any:
     flax_keys.register()
     given = [*args, *(kwargs[k] for k in ("updates", "state") if k in kwargs)]
-    scope = _SCOPE + algorithm.name
     if len(given) >= 2:
         updates, state = given[:2]
         if all(getattr(x, "size", 1) == 0 for x in jax.tree.leaves(updates)):
             return _nothing(updates, algorithm), state
-        if place.check(algorithm, updates) and algorithm.placement == "weight":
-            scope += f"/{MISPLACED}"
-    with jax.named_scope(scope):
+        place.check(algorithm, updates)
+    with jax.named_scope(_SCOPE + algorithm.name):
         return mesh_axes.on_any_mesh(update)(*args, **kwargs)
 
 

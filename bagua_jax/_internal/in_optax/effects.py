@@ -1,13 +1,14 @@
 """Find out what transforms do to an update, by tracing them; nothing is computed.
 
-This works for any pure transform, also a user's own. The answers only decide on
-warnings: a transform that cannot be traced a second time counts as harmless.
+This works for any pure transform, also a user's own. A transform that cannot be
+traced a second time counts as harmless.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 from jax.core import Tracer
@@ -48,7 +49,7 @@ def descends(stretch: Stretch) -> bool:
 
 def only_negates(stretch: Stretch) -> bool:
     """Return whether the transforms multiply by -1 and do nothing else."""
-    traced = _trace(stretch)
+    traced = trace(stretch)
     equations = traced[0].jaxpr.eqns if traced else []
     equations = [eqn for eqn in equations if not kinds.is_identity(eqn)]
     return bool(equations) and all(
@@ -84,6 +85,60 @@ def is_beyond_sgd(stretch: Stretch) -> bool:
     return "sign" in _union(results) or "sum" in _union(results) & _union(state)
 
 
+def is_linear(stretch: Stretch) -> bool:
+    """Return whether the transforms only add updates, and multiply them by factors."""
+    found = []
+
+    def rule(eqn: Any, marks: list[bool]) -> list[bool]:
+        if kinds.is_copy(eqn):
+            return marks
+        name = eqn.primitive.name
+        if name == "mul":
+            found.append(not all(marks))
+        elif name in ("div", "select_n"):  # the divisor, or the predicate
+            found.append(not marks[-1 if name == "div" else 0])
+        else:
+            found.append(not any(marks) or name in kinds.SIGNED_SUMS | kinds.MOVES)
+        return [any(marks)] * len(eqn.outvars)
+
+    _follow(stretch, (True, False, False), any, lambda _: rule)
+    return all(found)
+
+
+def decays(stretch: Stretch) -> bool:
+    """Return whether the transforms add a multiple of the parameters to the update."""
+
+    def rule(eqn: Any, inputs: list[frozenset[str]]) -> list[frozenset[str]]:
+        marks = frozenset() if _factor(eqn) == 0 else _union(inputs)
+        if eqn.primitive.name == "mul" and marks == {"model"}:
+            marks |= {"decay"}
+        return inputs if kinds.is_copy(eqn) else [marks] * len(eqn.outvars)
+
+    inputs = frozenset({"move"}), frozenset(), frozenset({"model"})
+    results, _ = _follow(stretch, inputs, _union, lambda _: rule)
+    return "decay" in _union(results)
+
+
+def has_momentum(stretch: Stretch) -> bool:
+    """Return whether the result includes a decaying sum of earlier updates.
+
+    A second moment is no momentum, and neither is a plain sum of micro-batches.
+    """
+    if (traced := trace(stretch)) is None:
+        return False
+    updates, states, params = map(jax.tree.leaves, _arguments(stretch))
+    inputs = [frozenset({_UPDATE})] * len(updates)
+    inputs += [_marks_of_state(k, x) for k, x in enumerate(states)]
+    inputs += [frozenset()] * len(params)
+    marks = jaxprs.propagate(traced[0], inputs, _union, _momentum_rule)
+    results, state = _split(stretch, traced, marks)
+    read = _union(results)
+    return any(
+        {_UPDATE, ("decayed", k)} <= new and ("old", k) in read
+        for k, new in enumerate(state)
+    )
+
+
 def multiplies_by(
     optimizer: optax.GradientTransformation, number: float
 ) -> bool | None:
@@ -114,14 +169,16 @@ def discarded(stretch: Stretch) -> set[Any]:
 
     # Most chains have no mask, and are not traced again.
     nodes = jax.tree.leaves([state for _, state in stretch.parts], is_leaf=is_mask)
-    if not any(map(is_mask, nodes)) or (traced := _trace(stretch)) is None:
+    if not any(map(is_mask, nodes)) or (traced := trace(stretch)) is None:
         return set()
     _, reads = only_outputs(traced[0], [True] * len(traced[0].out_avals))
     pairs = zip(jax.tree.leaves_with_path(stretch.updates), reads, strict=False)
     return {path for (path, _), is_read in pairs if not is_read}
 
 
-def _trace(stretch: Stretch) -> tuple[Any, Any] | None:
+def trace(stretch: Stretch) -> tuple[Any, Any] | None:
+    """Return the jaxpr of updates, states and parameters, and its results' types."""
+
     def run(updates, states, params):
         new = []
         for (update, _), state in zip(stretch.parts, states, strict=True):
@@ -143,16 +200,26 @@ def _arguments(stretch: Stretch) -> tuple[Any, Any, Any]:
 
 def _follow(stretch: Stretch, inputs: Sequence[Any], join: Any, rule: Any):
     """Mark updates, states and parameters; return the marks of updates and states."""
-    if (traced := _trace(stretch)) is None:
+    if (traced := trace(stretch)) is None:
         return [], []
-    jaxpr, (updates, _) = traced
     trees = zip(_arguments(stretch), inputs, strict=True)
     marks = [mark for tree, mark in trees for _ in jax.tree.leaves(tree)]
-    marks = jaxprs.propagate(jaxpr, marks, join, rule(jaxpr))
-    paths = [path for path, _ in jax.tree.leaves_with_path(updates)]
-    own = stretch.leaves if set(stretch.leaves) <= set(paths) else paths
-    results = [mark for path, mark in zip(paths, marks, strict=False) if path in own]
-    return results, marks[len(paths) :]
+    marks = jaxprs.propagate(traced[0], marks, join, rule(traced[0]))
+    return _split(stretch, traced, marks)
+
+
+def _split(stretch: Stretch, traced: Any, marks: list[Any]) -> tuple[list, list]:
+    """Divide the marks of all results into those of updates in question, and states."""
+    updates, _ = traced[1]
+    results = [marks[k] for k in in_question(stretch, updates)]
+    return results, marks[len(jax.tree.leaves(updates)) :]
+
+
+def in_question(stretch: Stretch, tree: Any) -> list[int]:
+    """Return the indices of the leaves of a tree that the algorithm gets."""
+    paths = [path for path, _ in jax.tree.leaves_with_path(tree)]
+    own = stretch.leaves if set(stretch.leaves) <= set(paths) else set(paths)
+    return [k for k, path in enumerate(paths) if path in own]
 
 
 def _masking(closed: Any) -> set[int]:
@@ -222,7 +289,7 @@ def _sign_rule(eqn: Any, signs: list[_Sign]) -> list[_Sign]:
 # --- moves ---
 
 
-def _union(marks: Sequence[frozenset[str]]) -> frozenset[str]:
+def _union(marks: Sequence[frozenset[Any]]) -> frozenset[Any]:
     return frozenset().union(*marks)
 
 
@@ -241,3 +308,33 @@ def _move_rule(jaxpr: Any) -> Callable[..., list[frozenset[str]]]:
         return [marks] * len(eqn.outvars)
 
     return rule
+
+
+# --- momenta ---
+
+_UPDATE = "update", -1
+_FACTOR = "factor", -1  # a number in the state, such as an injected hyperparameter
+
+
+def _marks_of_state(k: int, x: Any) -> frozenset[tuple[str, int]]:
+    if not jnp.issubdtype(jnp.result_type(x), jnp.inexact):
+        return frozenset()
+    return frozenset({("old", k)} | (set() if jnp.ndim(x) else {_FACTOR}))
+
+
+def _momentum_rule(eqn: Any, inputs: list[frozenset[Any]]) -> list[frozenset[Any]]:
+    """Follow the values that keep their signs, and note which of them decay."""
+    if kinds.is_copy(eqn):
+        return inputs
+    name = eqn.primitive.name
+    factor = _factor(eqn)
+    is_square = name == "mul" and eqn.invars[0] is eqn.invars[1]
+    is_even = name in _EVEN and eqn.params.get("y") != 1
+    marks = _union(inputs[:1] if name == "div" else inputs)
+    if is_square or is_even or name in kinds.COMPARISONS or factor == 0:
+        marks = frozenset()
+    elif name == "mul":
+        for x, other in zip(inputs, reversed(inputs), strict=True):
+            if 0 < (factor or 0) < 1 or (_FACTOR in other and _UPDATE not in other):
+                marks |= {("decayed", k) for kind, k in x if kind == "old"}
+    return [marks] * len(eqn.outvars)

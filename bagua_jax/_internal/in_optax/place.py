@@ -1,16 +1,15 @@
-"""Warn if an algorithm is in the wrong place of a chain, or inside the wrong wrapper.
+"""Refuse an algorithm in the wrong place of a chain, or inside the wrong wrapper."""
 
-These are warnings, because such programs ran in released versions.
-"""
-
+import itertools
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 
-from bagua_jax._internal import replication, warning, wasted
-from bagua_jax._internal.in_optax import effects, purity
+from bagua_jax._internal import extra_args, replication, warning, wasted
+from bagua_jax._internal.in_optax import effects, purity, taking_back
 from bagua_jax._internal.in_optax.effects import Stretch
 from bagua_jax._internal.in_optax.frames import callers
 
@@ -28,6 +27,9 @@ _CHANGE_UPDATES = {
     "optax:schedule_free": "schedule_free",
     "optax:scale_by_galore": "galore",
 }
+# In this mode SAM applies the inner updates as they are. Each worker ascends along its
+# own gradient, as in the paper's m-sharpness.
+_OPAQUE_SAM = "opaque_update_fn"
 
 
 class Algorithm(NamedTuple):
@@ -45,34 +47,105 @@ class Algorithm(NamedTuple):
         return self.placement in ("weight", "local optimizer")
 
 
-def check(algorithm: Algorithm, updates: Any) -> bool:
-    """Warn about the first fault among the callers of ``update``, if there is one."""
-    try:
-        fault = next(_faults(algorithm, updates), None)
-    except Exception:  # this optax is built differently; the program may well be valid
-        return False
-    if fault:
-        warning.warn(f"{algorithm.name}: {fault}")
-    return bool(fault)
+def check(algorithm: Algorithm, updates: Any) -> None:
+    """Examine the chains and wrappers that have called an algorithm's ``update``.
+
+    Raises:
+        ValueError: if they make it train wrongly.
+
+    Warns:
+        UserWarning: if it sends gradients that they discard.
+    """
+    if fault := _first(_faults(algorithm, updates)):
+        raise ValueError(f"{algorithm.name}: {fault}")
+    if doubt := _first(_doubts(algorithm, updates)):
+        warning.warn(f"{algorithm.name}: {doubt}")
+
+
+def has_momentum(updates: Any) -> bool:
+    """Return whether another transform of the running chains has a momentum."""
+
+    def findings() -> Iterator[bool]:
+        if _is_judged():
+            yield any(map(effects.has_momentum, itertools.chain(*_neighbours(updates))))
+
+    return bool(_first(findings()))
+
+
+def require_none_undone(caller: str, updates: Any, cure: str) -> None:
+    """Serve an optimizer that computes the next model from its own state.
+
+    Raises:
+        ValueError: if a later transform of its chain decays or rescales the update.
+    """
+
+    def findings() -> Iterator[bool]:
+        if _is_judged():
+            _, after = _neighbours(updates)
+            yield any(effects.decays(x) or effects.distorts(x) for x in after)
+
+    if _first(findings()):
+        raise ValueError(
+            f"{caller}: it computes the model from its own state, so its next step "
+            "undoes a later transform of its chain, such as weight decay or a "
+            f"schedule. {cure}"
+        )
+
+
+def unchecked(
+    tx: optax.GradientTransformationExtraArgs,
+) -> optax.GradientTransformationExtraArgs:
+    """Let the algorithms in a chain accept any place.
+
+    A config is checked before it trains, and its stored results must open in any case.
+    Theory and the tests of contracts may study a chain that trains badly.
+    """
+
+    def update(updates, state, params=None, **extra):
+        return tx.update(updates, state, params, **extra)
+
+    return optax.GradientTransformationExtraArgs(tx.init, update)
 
 
 def follows_more_than_sgd(updates: Any) -> bool:
     """Return whether the running chain has made updates with momentum, Adam or such."""
     try:
         return any(map(effects.is_beyond_sgd, _neighbours(updates)[0]))
-    except Exception:  # as in `check`
+    except Exception:  # as in `_first`
         return False
 
 
+def _first(findings: Iterator[Any]) -> Any:
+    try:
+        return next(findings, None)
+    except Exception:  # this optax is built differently; the program may well be valid
+        return None
+
+
+def _is_part() -> bool:
+    """Return whether the running algorithm is a part of another one."""
+    return [name for name, _ in callers()].count("bagua_jax:_fitted_update") > 1
+
+
+def _is_judged() -> bool:
+    is_unchecked = any(name == "bagua_jax:unchecked" for name, _ in callers())
+    return not (is_unchecked or _is_part())
+
+
 def _faults(algorithm: Algorithm, updates: Any) -> Iterator[str]:
-    names = [name for name, _ in callers()]
-    if names.count("bagua_jax:_fitted_update") > 1:  # it is a part of another algorithm
-        return
-    yield from _in_wrappers(algorithm, names)
-    before, after = _neighbours(updates)
-    yield from _in_chains(algorithm, before, after)
-    if algorithm.placement == "gradient" and not algorithm.is_exact:
-        yield from _frozen(algorithm, updates, [*before, *after])
+    if _is_judged():
+        before, after = _neighbours(updates)
+        yield from _in_wrappers(algorithm)
+        yield from _in_chains(algorithm, before, after)
+        yield from _undone(algorithm, before)
+
+
+def _doubts(algorithm: Algorithm, updates: Any) -> Iterator[str]:
+    if not _is_part():
+        yield from _in_conditions(algorithm)
+        if algorithm.placement == "gradient" and not algorithm.is_exact:
+            others = itertools.chain(*_neighbours(updates))
+            yield from _frozen(algorithm, updates, [*others])
 
 
 def _neighbours(updates: Any) -> tuple[list[Stretch], list[Stretch]]:
@@ -90,11 +163,11 @@ def _sides(scope: Mapping[str, Any], leaves: Any) -> tuple[Stretch, Stretch] | N
         parts = list(zip(scope["update_fns"], scope["state"], strict=True))
     else:
         parts = [(tx.update, scope["state"][k]) for k, tx in scope["transforms"]]
-    extra_args = {k: x for k, x in scope["extra_args"].items() if purity.is_pure(x)}
+    extra = {k: x for k, x in scope["extra_args"].items() if purity.is_pure(x)}
 
     def stretch(parts):
         pure = [part for part in parts if purity.is_pure(part[0])]
-        return Stretch(pure, scope["updates"], scope["params"], extra_args, leaves)
+        return Stretch(pure, scope["updates"], scope["params"], extra, leaves)
 
     at = len(scope["new_state"])
     return stretch(parts[:at]), stretch(parts[at + 1 :])
@@ -109,6 +182,7 @@ def _in_chains(
             not algorithm.takes_updates
             and any(map(_has_undeclared_optimizer, before))
             and not any(map(effects.descends, after))
+            and not _commutes(before)
         ):
             yield (
                 "it averages gradients, but its chain has the optimizer before it, "
@@ -117,7 +191,7 @@ def _in_chains(
                 f"the optimizer in bagua_jax.local(optimizer, {algorithm.axis_name!r})."
             )
     elif algorithm.placement == "weight":
-        if any(map(effects.distorts, after)):
+        if any(map(_distorts_move, after)):
             yield (
                 "it must come last in a chain. Its result is the move to the exchanged "
                 "model, and a later transform changes this move, so the workers do not "
@@ -129,11 +203,49 @@ def _in_chains(
             "it is an optimizer, and its chain has another one. Each reverses the sign "
             f"of the gradient, so the loss rises. Use {call} instead of the other."
         )
-    elif algorithm.has_own_params and any(map(effects.distorts, after)):
+    elif algorithm.has_own_params and any(map(_distorts_move, after)):
         yield (
             "it must come last in a chain. Its result includes the move to the other "
             "workers' models, and a later transform changes this move. Pass a schedule "
             "as its learning rate, and put clipping before it."
+        )
+
+
+def _commutes(before: list[Stretch]) -> bool:
+    """Return whether the mean of the updates is the update of the mean, as with SGD.
+
+    A second gradient, which the algorithm computes itself, would miss the optimizer.
+    """
+    offered = (f.f_locals["extra_args"] for name, f in callers() if name in _CHAINS)
+    has_second = any(name in extra for extra in offered for name in extra_args.NAMES)
+    return not has_second and all(map(effects.is_linear, before))
+
+
+def _distorts_move(stretch: Stretch) -> bool:
+    """A second exchange of models works on the new model, so it may follow."""
+    parts = [x for x in stretch.parts if not _exchanges_models(x[0])]
+    return effects.distorts(stretch._replace(parts=parts))
+
+
+def _exchanges_models(update: Any) -> bool:
+    bound = getattr(update, "args", ())
+    return any(isinstance(x, Algorithm) and x.placement == "weight" for x in bound)
+
+
+def _undone(algorithm: Algorithm, before: list[Stretch]) -> Iterator[str]:
+    """Name an optimizer that takes the move of an exchange of models back."""
+    if algorithm.placement != "weight":
+        return
+    axes = replication.axis_names(algorithm.axis_name)
+    undoes = any(taking_back.in_chain(stretch, axes) for stretch in before)
+    if undoes and replication.axis_size(algorithm.axis_name) > 1:
+        yield (
+            "the optimizer before it computes the model from a copy in its own state, "
+            "as cocob, madgrad, sam and mechanize do. So it undoes every exchange of "
+            "models, wholly or in part. Exchange gradients instead, or exchange the "
+            "optimizer's state too, with bagua_jax.local_training. If your step "
+            "averages or resets that state itself, call the optimizer's update and "
+            f"then that of {algorithm.name}, without a chain."
         )
 
 
@@ -188,15 +300,19 @@ def _is_local(update: Any) -> bool:
     return name == ("bagua_jax.training.wrappers", "local.<locals>.update_fn")
 
 
-def _in_wrappers(algorithm: Algorithm, names: list[str]) -> Iterator[str]:
-    call, axis = f"{algorithm.name}(...)", algorithm.axis_name
+def _in_wrappers(algorithm: Algorithm) -> Iterator[str]:
+    call = f"{algorithm.name}(...)"
     wrappers = _CHANGE_UPDATES if algorithm.has_own_params else _READ_GRADIENTS
-    for wrapper in (f"optax.contrib.{wrappers[x]}" for x in names if x in wrappers):
+    for name, frame in callers():
+        if name not in wrappers or frame.f_code.co_name == _OPAQUE_SAM:
+            continue
+        wrapper = f"optax.contrib.{wrappers[name]}"
         inner = f"{wrapper}(optimizer, ...)"
-        cure = {
-            "gradient": f"Write optax.chain({call}, {inner}).",
-            "weight": f"Write optax.chain({inner}, {call}).",
-        }.get(algorithm.placement, f"Use {call} without it.")
+        cure = f"Use {call} without it."
+        if algorithm.placement == "gradient":
+            cure = f"Write optax.chain({call}, {inner})."
+        elif algorithm.placement == "weight" and name != "optax:mechanize":
+            cure = f"Write optax.chain({inner}, {call})."
         if algorithm.has_own_params:
             yield f"{wrapper} around it changes the move to the exchanged model. {cure}"
         else:
@@ -204,6 +320,12 @@ def _in_wrappers(algorithm: Algorithm, names: list[str]) -> Iterator[str]:
                 f"{wrapper} around it also uses each worker's own gradient, so the "
                 f"result is not that of the mean gradient. {cure}"
             )
+
+
+def _in_conditions(algorithm: Algorithm) -> Iterator[str]:
+    """Name the cure for an error that JAX raises after the update has returned."""
+    names = [name for name, _ in callers()]
+    axis = algorithm.axis_name
     for at, name in enumerate(names):
         if (
             name in _CONDITIONS

@@ -13,7 +13,9 @@ A snapshot that only bounds the parameter, as in clipping to a box or a ball aro
 first weights, takes nothing back: the mean of models in a convex set is in that set.
 """
 
+import contextlib
 import math
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -22,6 +24,8 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax._internal.extra_args import accepting, extra_args
+from bagua_jax._internal.in_optax import effects
+from bagua_jax._internal.jaxprs import collectives, forms
 from bagua_jax._internal.jaxprs.sums import (
     Step,
     Sum,
@@ -31,6 +35,9 @@ from bagua_jax._internal.jaxprs.sums import (
     outcomes,
     unknowns,
 )
+
+# The updates that keep a move of any parameter. A loop without jit asks in every step.
+_HARMLESS: weakref.WeakSet[Callable[..., Any]] = weakref.WeakSet()
 
 
 def by_optimizer(tx: optax.GradientTransformation, params: Any) -> bool:
@@ -52,6 +59,40 @@ def by_optimizer(tx: optax.GradientTransformation, params: Any) -> bool:
     types = jax.tree.leaves((params, state))
     indices = range(len(jax.tree.leaves(params)))
     return bool(in_step(Step.of(traced, types), indices, indices))
+
+
+def in_chain(stretch: effects.Stretch, axes: Sequence[str]) -> bool:
+    """Return whether a transform undoes a move, and does not exchange its own state."""
+    return any(
+        _in_transform(stretch, update, state, axes)
+        for update, state in stretch.parts
+        if jax.tree.leaves(state) and not any(update is x for x in _HARMLESS)
+    )
+
+
+def _in_transform(
+    stretch: effects.Stretch, update: Any, state: Any, axes: Sequence[str]
+) -> bool:
+    def step(params, state, grads):
+        updates, state = update(grads, state, params, **stretch.extra_args)
+        return optax.apply_updates(params, updates), state
+
+    try:
+        traced = jax.make_jaxpr(step)(stretch.params, state, stretch.updates)
+    except Exception:  # as in `effects.trace`
+        return False
+    types = traced.in_avals[: len(jax.tree.leaves((stretch.params, state)))]
+    indices = range(len(jax.tree.leaves(stretch.params)))
+    lost = in_step(Step.of(traced, types), indices, indices)
+    if not lost:
+        with contextlib.suppress(TypeError):  # it has no weak references, or no hash
+            _HARMLESS.add(update)
+    sends_arrays = any(
+        collectives.is_collective(eqn, axes) and any(v.aval.shape for v in eqn.invars)
+        for eqn in forms.all_equations(traced.jaxpr)
+    )
+    asked = effects.in_question(stretch, stretch.params)
+    return not sends_arrays and not lost.keys().isdisjoint(asked)
 
 
 def in_step(

@@ -14,6 +14,7 @@ from typing import Any
 import optax
 
 from bagua_jax._internal.extra_args import accepting, wrapped
+from bagua_jax._internal.in_optax import place
 from bagua_jax._internal.local_steps import ClientFacts, true_model
 from bagua_jax.algorithms import _around
 from bagua_jax.entries import Placement
@@ -59,9 +60,13 @@ class Chain:
         return self.optimizer.update(grads, optimizer, true_model(params, facts))
 
     def around(
-        self, algorithm: optax.GradientTransformation
+        self, algorithm: optax.GradientTransformation, *, is_checked: bool = False
     ) -> optax.GradientTransformationExtraArgs:
         """Return the whole transform of a worker.
+
+        Args:
+            algorithm: the run's algorithm.
+            is_checked: whether its update refuses a chain that trains wrongly.
 
         Raises:
             ConfigError: if ``clip_after`` has no averaged gradient to clip.
@@ -81,7 +86,8 @@ class Chain:
             tx = _around.around(self.correct, self.optimizer, tx)
         elif self.placement == "weight":
             tx = optax.chain(self.optimizer, tx)
-        return with_prepared_gradients(tx, self.prepare)
+        tx = with_prepared_gradients(tx, self.prepare)
+        return tx if is_checked else place.unchecked(tx)
 
     def split(self, state: Any) -> tuple[optax.OptState, optax.OptState]:
         """Return the states of the optimizer before the algorithm, and of that one."""

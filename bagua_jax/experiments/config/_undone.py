@@ -1,4 +1,4 @@
-"""Warn if a run's optimizer undoes the exchanges of its models."""
+"""Refuse a run whose optimizer undoes the exchanges of its models."""
 
 import warnings
 
@@ -6,16 +6,15 @@ import jax
 import jax.numpy as jnp
 
 from bagua_jax._internal.in_optax import taking_back
-from bagua_jax._internal.warning import warn
-from bagua_jax.experiments.config import Run, _building, _rounds, names
+from bagua_jax.experiments.config import ConfigError, Run, _building, _rounds, names
 from bagua_jax.experiments.config._lookup import entry
 from bagua_jax.experiments.config._waiting import NEVER
 
 _VECTOR = jax.ShapeDtypeStruct((2,), jnp.float32)
 
 
-def warn_of(run: Run) -> None:
-    """Warn if the optimizer computes the model from a copy that no exchange moves."""
+def refuse(run: Run) -> None:
+    """Refuse an optimizer that computes the model from a copy that nothing moves."""
     known = entry(run.algorithm.name)
     if known.is_optimizer or not known.own_params or run.workers == 1:
         return
@@ -30,7 +29,7 @@ def warn_of(run: Run) -> None:
     )
     if ends_rounds and run.algorithm._wait != NEVER:
         cure += " Or write client_optimizer: reset, for a new copy in each round."
-    warn(
+    raise ConfigError(
         f"algorithms.{run.label}: the optimizer {run.optimizer.name} computes the "
         "model from a copy in its own state, so it undoes every exchange of models, "
         f"wholly or in part. {cure}"

@@ -136,7 +136,7 @@ def try_out(run: Run) -> None:
 
     Each step of a time-varying topology is a branch of the program. All are built, but
     only a few are traced. This also warns if the run is too short for its algorithm,
-    or if its optimizer undoes the exchanges.
+    and refuses an optimizer that does not fit the algorithm.
     """
     # Schedules also count an ancestor's steps; and only a timeline converts seconds.
     if run.resume_from or (run.seconds and not run._timeline):
@@ -145,10 +145,10 @@ def try_out(run: Run) -> None:
         require_fit_for_a_server(run)
     with averaging._for_a_server(run.label if has_server(run) else ""):
         transform(run, axis_name="workers")
+    _check_optimizer(run)
+    _undone.refuse(run)
     trace_step(run)
     _warn_if_too_short(run)
-    _check_optimizer(run)
-    _undone.warn_of(run)
 
 
 def _check_optimizer(run: Run) -> None:

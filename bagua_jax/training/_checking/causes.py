@@ -85,11 +85,6 @@ def in_program(new: Program, divided: set[tuple[int, ...]]) -> str:
             "exchange saves nothing. Give each worker its own part of the batch, with "
             "in_specs or batch_axes."
         )
-    if new.is_misplaced:
-        return (
-            "a transform changes the result of the algorithm, which exchanges models "
-            "and must come last. Write optax.chain(optimizer, algorithm)."
-        )
     return ""
 
 

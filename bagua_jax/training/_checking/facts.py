@@ -39,7 +39,6 @@ class Program:
         has_one_gradient: whether the algorithm gets the same values on all workers.
         differs_only_by_noise: whether it would, if they drew the same random numbers.
         reads_own_gradient: an operation that clips or checks a worker's own gradient.
-        is_misplaced: whether a chain changes the result of an exchange of models.
         averages_a_sum: if it averages gradients that JAX has summed, over how many.
             Their sum may still be the mean, if the loss divides by that number.
         gathers_in_loss: whether the loss gathers what the algorithm's workers hold.
@@ -65,7 +64,6 @@ class Program:
     has_one_gradient: bool = False
     differs_only_by_noise: bool = False
     reads_own_gradient: str = ""
-    is_misplaced: bool = False
     averages_a_sum: int = 0
     gathers_in_loss: bool = False
     built_in: Sequence[str] = ()

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from bagua_jax._internal import jaxprs
-from bagua_jax._internal.in_optax import MISPLACED, PLACEMENTS
+from bagua_jax._internal.in_optax import PLACEMENTS
 from bagua_jax._internal.jaxprs import collectives, forms, kinds
 from bagua_jax.training._checking.facts import Program
 from bagua_jax.training._checking.rows import Cut
@@ -179,7 +179,6 @@ class _Reader:
         scopes = str(eqn.source_info.name_stack)
         names = _SCOPE.findall(scopes)
         placements = {PLACEMENTS[name] for name in names if name in PLACEMENTS}
-        self._program.is_misplaced |= MISPLACED in names
         if placements and not place.in_algorithm:
             self._program.placements |= placements
             place = place._replace(in_algorithm=True)

@@ -1,7 +1,6 @@
-"""A stored run with a result that the changelog corrects causes a warning."""
+"""A stored run with a result that the changelog corrects is known by its files."""
 
 import json
-import warnings
 from pathlib import Path
 
 import numpy as np
@@ -12,7 +11,7 @@ from bagua_jax import experiments
 from bagua_jax.experiments.config import AlgorithmConfig, OptimizerConfig, Run
 from bagua_jax.experiments.config._methods import WaitingAlgorithm
 from bagua_jax.experiments.config._waiting import Buffer
-from bagua_jax.experiments.runs._files import outdated
+from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.processes import shard_files
 
 OWN = "absent:method"
@@ -22,8 +21,12 @@ FILES = {
 }
 
 
-def warnings_of(top: Path, version: str, name: str, arguments: dict, **fields) -> str:
-    """Return the warnings for an interrupted run that has lost a worker."""
+def faults(run: Run, folder: Path) -> list[str]:
+    return sameness.faults(run.stored_in(folder, run.key))
+
+
+def faults_of(top: Path, version: str, name: str, arguments: dict, **fields) -> str:
+    """Return the faults of an interrupted run that has lost a worker."""
     folder = top / version / fields.pop("folder", "run")
     folder.mkdir(parents=True)
     facts = {"versions": {"bagua-jax": version, "jax": "0.10.2"}, "devices": ["cpu"]}
@@ -33,9 +36,8 @@ def warnings_of(top: Path, version: str, name: str, arguments: dict, **fields) -
         (folder / file).write_text(f"{json.dumps(value)}\n" * lines)
     algorithm = AlgorithmConfig(name, label="a", arguments=arguments)
     run = Run(**{"experiment": "a", "task": "digits"} | fields, algorithm=algorithm)
-    with warnings.catch_warnings(record=True, action="always") as said:
-        outdated.warn_of(run, folder)
-    return " ".join(str(warning.message) for warning in said)
+    said = faults(run, folder)
+    return " ".join(said)
 
 
 ISLANDS = {"folder": "async-islands-a-s0"}
@@ -81,7 +83,7 @@ FAULTS = {
 def test_only_runs_from_before_a_correction_are_named(tmp_path, words):
     corrected, name, arguments, fields = FAULTS[words]
     for minor in {corrected - 1, corrected, 10}:
-        said = warnings_of(tmp_path, f"0.{minor}.0", name, arguments, **fields)
+        said = faults_of(tmp_path, f"0.{minor}.0", name, arguments, **fields)
         assert (words in said) == (minor < corrected)
 
 
@@ -113,8 +115,7 @@ def test_faults_that_show_in_the_files_of_a_run(tmp_path, file, touched, untouch
             ("summary", {"diverged": True}),
         ):
             (folder / f"{name}.json").write_text(json.dumps(value))
-        with warnings.catch_warnings(record=True, action="always") as said:
-            outdated.warn_of(run, folder)
+        said = faults(run, folder)
         assert len(said) == count
 
 
@@ -130,9 +131,8 @@ def test_faults_of_gpus_name_only_their_runs(tmp_path, task, compressor, words):
         folder.mkdir()
         facts = {"versions": {"bagua-jax": f"0.{minor}.0"}, "devices": [kind]}
         (folder / "environment.json").write_text(json.dumps(facts))
-        with warnings.catch_warnings(record=True, action="always") as said:
-            outdated.warn_of(run, folder)
-        assert [words in str(x.message) for x in said] == [True] * count
+        said = faults(run, folder)
+        assert [words in x for x in said] == [True] * count
 
 
 def sends(*pairs):
@@ -176,14 +176,13 @@ def test_faults_of_the_clock_name_only_their_runs(
         facts = {"versions": {"bagua-jax": f"0.{minor}.0"}}
         (folder / "environment.json").write_text(json.dumps(facts))
         (folder / "summary.json").write_text(json.dumps(summary))
-        with warnings.catch_warnings(record=True, action="always") as said:
-            outdated.warn_of(run, folder)
-        assert [words in str(x.message) for x in said] == [True] * count
+        said = faults(run, folder)
+        assert [words in x for x in said] == [True] * count
 
 
 def test_an_ordinary_run_of_any_version_is_not_named(tmp_path):
     for minor in range(1, 11):
-        assert not warnings_of(tmp_path, f"0.{minor}.0", "diloco", {"local_steps": 2})
+        assert not faults_of(tmp_path, f"0.{minor}.0", "diloco", {"local_steps": 2})
 
 
 def test_reading_a_custom_method_of_0_8_warns_of_its_uplink(tmp_path):
@@ -203,14 +202,13 @@ def test_a_checkpoint_tells_whether_updates_were_lost(tmp_path, dtype, field, is
     arrays = {".params": np.ones(2, dtype), f".opt_state.{field}": np.ones(2)}
     shard_files.write(tmp_path / "checkpoints" / "5" / "default", arrays)
     run = Run(experiment="a", task="digits", algorithm=AlgorithmConfig(OWN, label="a"))
-    with warnings.catch_warnings(record=True, action="always") as said:
-        outdated.warn_of(run, tmp_path)
-    assert any("16-bit" in str(x.message) for x in said) == is_named
+    said = faults(run, tmp_path)
+    assert any("16-bit" in x for x in said) == is_named
 
 
 def test_a_reused_program_is_suspected_only_with_own_code_on_devices(tmp_path):
-    assert not warnings_of(tmp_path / "a", "0.10.0", OWN, {})
-    assert not warnings_of(tmp_path / "b", "0.10.0", "bytegrad", {}, where="devices")
+    assert not faults_of(tmp_path / "a", "0.10.0", OWN, {})
+    assert not faults_of(tmp_path / "b", "0.10.0", "bytegrad", {}, where="devices")
 
 
 @pytest.mark.parametrize(("metric", "count"), [("loss", 0), ("accuracy", 1)])
@@ -223,8 +221,7 @@ def test_negative_labels_matter_only_for_an_accuracy(tmp_path, metric, count):
     ):
         (tmp_path / name).write_text(json.dumps(value))
     run = Run(experiment="a", task="task:task", algorithm=AlgorithmConfig("bytegrad"))
-    with warnings.catch_warnings(record=True, action="always") as said:
-        outdated.warn_of(run, tmp_path)
+    said = faults(run, tmp_path)
     assert len(said) == count
 
 
@@ -245,12 +242,12 @@ def test_runs_whose_costs_lack_a_phase_are_named(
     tmp_path, monkeypatch, name, arguments, summary, is_named
 ):
     monkeypatch.setitem(FILES, "summary.json", summary | {"steps": 5})
-    said = warnings_of(tmp_path, "0.10.0", name, arguments)
+    said = faults_of(tmp_path, "0.10.0", name, arguments)
     assert ("left out its first steps" in said) == is_named
 
 
 def test_only_the_later_seeds_of_tune_are_named(tmp_path):
     for seed in 3, 4:
         trial = {"folder": f"a-trials/a-s{seed}", "seed": seed}
-        said = warnings_of(tmp_path, "0.11.0", "bytegrad", {}, **trial)
+        said = faults_of(tmp_path, "0.11.0", "bytegrad", {}, **trial)
         assert ("the first seed" in said) == (seed == 4)

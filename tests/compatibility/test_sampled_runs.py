@@ -14,7 +14,6 @@ from releases import FORMATS, LAST_RELEASE
 
 from bagua_jax import experiments
 from bagua_jax.experiments import cli
-from bagua_jax.experiments.runs._files import outdated
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*began runs with:UserWarning")
 
@@ -121,5 +120,4 @@ def test_runs_that_this_version_corrects_are_named_until_they_are_repeated(run, 
     warnings.simplefilter("default", UserWarning)
     assert "version 0.6.0 began runs with" in run(name)
     run(name, "--overwrite")
-    outdated._warn_once.cache_clear()
     assert "began runs with" not in run(name)

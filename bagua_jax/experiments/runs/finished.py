@@ -17,7 +17,6 @@ from bagua_jax.experiments.runs._files import (
     format_1,
     integrity,
     old_names,
-    outdated,
 )
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
@@ -258,7 +257,6 @@ def read_as(run: Run, folder: Path) -> Finished | None:
             f"{folder} was finished by an earlier version, without {TIMING}. Run the "
             "same `bagua-jax async` command again to add it; nothing is trained again."
         )
-    outdated.warn_of(run, folder)
     if run.seconds and not run._timeline:  # its config does not state the steps
         run = run.stored_in(run.folder, run.key)
         vars(run).update(steps=summary["steps"])

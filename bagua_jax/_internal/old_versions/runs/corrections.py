@@ -69,13 +69,13 @@ def of(folder: Path, config: Mapping[str, Any]) -> list[str]:
         config: its settings, with one mapping under ``algorithm``.
 
     Returns:
-        Clauses such as ``version 0.7.0 began it with ...``.
+        Clauses such as ``version 0.7.0 began runs with ...``.
     """
     if not (version := files.begun_by(folder)):
         return []
     run = Facts(folder, config)
     return [
-        f"version {version} began it with "
+        f"version {version} began runs with "
         + row.text.replace("{name}", run["algorithm.name"])
         for row in ROWS
         if files.is_before(version, row.corrected_in)

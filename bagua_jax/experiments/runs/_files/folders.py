@@ -41,7 +41,7 @@ from bagua_jax._internal.system import durable, locks, nfs, redaction, stopping
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import Run, _hashing
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
-from bagua_jax.experiments.runs._files import integrity, moving, outdated
+from bagua_jax.experiments.runs._files import integrity, moving
 from bagua_jax.experiments.runs._files.integrity import (
     CONFIG,
     COPIES,
@@ -374,7 +374,6 @@ def opened(
     if (same := _as_stored(run, found.run)) is None:
         raise RunError(f"{folder / CONFIG} belongs to another run. {AGAIN}")
     run = same
-    outdated.warn_of(run, folder)
     if kept := meanings.kept_in_words(run):
         say(
             f"an earlier version began this run, so it keeps {kept}. --overwrite "

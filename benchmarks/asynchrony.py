@@ -94,11 +94,11 @@ def model_of(params):
 
 def recorder_of(arguments, config, params):
     """Make the recorder that logs a worker's steps and models."""
-    from bagua_jax.experiments.runs._training import asynchronous as runs
+    from bagua_jax.experiments.runs._asynchronous.records import Recorder
 
     every, run = config.eval_every, config.key
     like = model_of(params)
-    return runs.Recorder(arguments.folder, arguments.work, every, like, run)
+    return Recorder(arguments.folder, arguments.work, every, like, run)
 
 
 def configure(arguments, mode: str):
@@ -149,7 +149,8 @@ def work(arguments) -> None:
         )
 
     from bagua_jax.experiments import tasks
-    from bagua_jax.experiments.runs._training import asynchronous as runs
+    from bagua_jax.experiments.runs._asynchronous import worker as worker_loop
+    from bagua_jax.experiments.runs._asynchronous.setting import Setting
 
     config = configure(arguments, arguments.mode)
     task = with_ballast(tasks.load(arguments.task), arguments.ballast)
@@ -161,7 +162,7 @@ def work(arguments) -> None:
     if arguments.mode == "synchronous":
         train_together(arguments, config, task, data, worker, pace[worker])
         return
-    setting = runs.Setting(
+    setting = Setting(
         "rounds" if arguments.mode.startswith("rounds") else "pairs",
         addresses,
         "" if isinstance(MODES[arguments.mode], dict) else MODES[arguments.mode],
@@ -170,24 +171,26 @@ def work(arguments) -> None:
         most_s=arguments.seconds,
     )
     secret = bytes.fromhex(os.environ["BAGUA_JAX_SECRET"])
-    print(runs.work(config, task, data, setting, worker, folder, secret, model_of))
+    print(
+        worker_loop.work(config, task, data, setting, worker, folder, secret, model_of)
+    )
 
 
 def train_alone(arguments, config, task, data, worker: int, pace: float) -> None:
     """Train without any communication."""
     from bagua_jax import asynchrony
-    from bagua_jax.experiments.runs._training import asynchronous as runs
+    from bagua_jax.experiments.runs._asynchronous.worker import Trainer, paced
     from bagua_jax.experiments.tasks.data import Shards
 
     shards = Shards.deal(data, N, config.sharding, config.batch_size, config.seed)
-    train = runs.Trainer(config, task, shards, worker)
+    train = Trainer(config, task, shards, worker)
     replica = asynchrony.Replica(train.params)
     recorder = recorder_of(arguments, config, train.params)
     meet(arguments, worker)
     recorder.start(0)
     until = time.monotonic() + arguments.seconds
     while replica.steps < config.steps and time.monotonic() < until:
-        loss = replica.step(runs.paced(train, pace))
+        loss = replica.step(paced(train, pace))
         recorder.step(replica.steps, float(loss), model_of(replica.params))
     recorder.stop(replica.steps)
     recorder.now(replica.steps, model_of(replica.params))
@@ -207,7 +210,7 @@ def train_together(arguments, config, task, data, worker: int, pace: float) -> N
     import numpy as np
 
     from bagua_jax import Workers
-    from bagua_jax.experiments.runs._training import asynchronous as runs
+    from bagua_jax.experiments.runs._asynchronous.worker import Trainer
     from bagua_jax.experiments.runs._training import program
     from bagua_jax.experiments.tasks.data import Shards
     from benchmarks.network import process
@@ -230,7 +233,7 @@ def train_together(arguments, config, task, data, worker: int, pace: float) -> N
     program = workers.spmd(step, in_specs=(specs, workers.spec))
     program = program.lower(state, batch(0)).compile()
     jax.block_until_ready(program(state, batch(0)))  # opens the connections
-    alone = runs.Trainer(config, task, shards, worker)
+    alone = Trainer(config, task, shards, worker)
     params, computing = alone.params, []
     for _ in range(5):
         begun = time.monotonic()
@@ -472,17 +475,16 @@ def main() -> int:
 def judge(arguments, mode: str, folder: Path) -> dict[str, Any]:
     """Collect the numbers of one run."""
     from bagua_jax.experiments import tasks
-    from bagua_jax.experiments.runs._training import asynchronous as runs
+    from bagua_jax.experiments.runs._asynchronous.results import averaged, staleness
 
     config = configure(arguments, mode)
     task = tasks.load(arguments.task)
     data = task.data(config.seed, N)
-    metrics = list(runs.averaged(config, task, data, folder))
+    metrics = list(averaged(config, task, data, folder))
     late = []
     if mode not in ("local", "synchronous"):
         late = [
-            {str(k): v for k, v in own.items()}
-            for own in runs.staleness(config, folder)
+            {str(k): v for k, v in own.items()} for own in staleness(config, folder)
         ]
     return {
         "rates": [rate(folder, w) for w in range(N)],

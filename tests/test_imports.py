@@ -353,7 +353,6 @@ INTERNALS = {
         "training._checking.partitioning",
         "training._exchange",
         "training._global_batch.batch_axes",
-        "training._global_batch.custom_backward",
         "training._global_batch.interpreter",
         "training._local.background.graph",
         "training._local.checks.batch_size",

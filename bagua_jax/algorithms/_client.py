@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import functools
 import inspect
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -14,7 +13,6 @@ from jax.typing import ArrayLike
 
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import briefings, checks, replication, state_fields, structures
-from bagua_jax._internal.jaxprs.weighting import with_weights
 from bagua_jax._internal.local_steps import (
     LINK_RECORDS,
     Briefing,
@@ -23,8 +21,7 @@ from bagua_jax._internal.local_steps import (
     UnequalSteps,
     true_model,
 )
-from bagua_jax._internal.worker_weights import is_one
-from bagua_jax.primitives import AxisName, collectives
+from bagua_jax.primitives import AxisName
 
 # These separate the keys of clients from each other's, and from those of the task.
 _OWN_STREAM = 0x6F776E
@@ -364,17 +361,3 @@ def supplying(
 def is_asked_by(step: Callable[..., Any], positional: int) -> bool:
     """Return whether a step has a parameter ``client`` after its positional ones."""
     return "client" in [*inspect.signature(step).parameters][positional:]
-
-
-def at_weight(
-    average: Callable[..., Any], weight: ArrayLike, axis: Any
-) -> Callable[..., Any]:
-    """Bind the weight of an ``Averaging.average``; an older one has no such keyword."""
-    if is_one(weight):
-        return average
-    if "weight" in inspect.signature(average).parameters:
-        return functools.partial(average, weight=weight)
-    if not replication.is_simulated(axis):
-        raise ValueError("weights need an Averaging whose average takes weight=")
-    weights = collectives.all_gather(jnp.asarray(weight), axis)
-    return lambda *args: with_weights(lambda: average(*args), weights, axis)

@@ -12,10 +12,10 @@ from bagua_jax import branches, buckets
 from bagua_jax._internal import checks, outer_sgd
 from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._internal.state_fields import SharedCopy
+from bagua_jax._internal.worker_weights import is_one
 from bagua_jax._storage import warn_of_zeros
 from bagua_jax.aggregators import Aggregator
 from bagua_jax.algorithms import weights
-from bagua_jax.algorithms._client import at_weight
 from bagua_jax.algorithms.weights._averages import with_exact_statistics
 from bagua_jax.averaging import Averaging, Plan, averaging, merge
 from bagua_jax.compressors import Compressor
@@ -227,13 +227,14 @@ def outer_steps(
 
         def outer_step(theta_i, theta, outer_state, error, codec):
             factor = weight(client) if weight else client.weight
-            average = at_weight(exchange.average, factor, axis_name)
-            mean, error, codec = average(
+            weighted = {} if is_one(factor) else {"weight": factor}
+            mean, error, codec = exchange.average(
                 optax.tree.sub(theta, theta_i),
                 error,
                 codec,
                 jax.random.fold_in(key, count),
                 client.round,
+                **weighted,
             )
             theta, outer_state = merge(theta, outer_state, mean, outer)
             return theta, theta, outer_state, error, codec

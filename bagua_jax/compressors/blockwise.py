@@ -175,10 +175,6 @@ class _Quantizer:
             codes = materialize(codes, is_private=True)
         return self.decode(codes, payload.ranges, like.dtype)
 
-    def decompress(self, payload: BlockwisePayload, like: Any) -> jax.Array:
-        """Decode a vector; pickles of released versions name this method."""
-        return InBlocks(self.blocks)(payload, like)
-
 
 def blockwise(
     bits: int = 8,

@@ -28,10 +28,7 @@ import numpy as np
 
 from bagua_jax._internal.system import durable, locks
 from bagua_jax._internal.workarounds import loaded_programs
-from bagua_jax._internal.workarounds.loaded_programs import keeps_order as keeps_order
 
-IS_SUPPORTED = True
-"""Whether compiled programs are shared; true for every supported jaxlib."""
 # This text marks a program with its world number. It has a fixed length, so that it can
 # be replaced in stored programs.
 _MARK = "bagua_jax_world_%08d"

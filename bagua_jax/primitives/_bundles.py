@@ -118,7 +118,7 @@ def _quantizer_of(compressor: Compressor) -> _Quantizer | None:
     quantizer = getattr(compressor.compress, "__self__", None)
     if not isinstance(quantizer, _Quantizer) or quantizer.stochastic:
         return None
-    is_own = compressor.decompress in (InBlocks(quantizer.blocks), quantizer.decompress)
+    is_own = compressor.decompress == InBlocks(quantizer.blocks)
     return quantizer if is_own else None
 
 

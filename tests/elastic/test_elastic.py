@@ -451,18 +451,3 @@ def test_invalid_launch_flags_are_refused(words, message, capsys, monkeypatch):
     monkeypatch.delenv("BAGUA_JAX_SECRET", raising=False)
     assert cli.main(["launch", *words.split()]) == 2
     assert re.search(message, capsys.readouterr().err)
-
-
-def test_a_launcher_ends_on_a_sigterm_during_garbage_collection():
-    program = """
-import signal, time
-from bagua_jax.experiments.runs._processes.supervise import exit_on_sigterm
-class Garbage:
-    def __del__(self):
-        signal.raise_signal(signal.SIGTERM)
-with exit_on_sigterm():
-    Garbage()
-    for _ in range(600):
-        time.sleep(0.1)
-"""
-    assert subprocess.run([sys.executable, "-c", program]).returncode == 143

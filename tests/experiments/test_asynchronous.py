@@ -18,8 +18,8 @@ from bagua_jax.asynchrony import Folder, read_records
 from bagua_jax.experiments import config
 from bagua_jax.experiments._reports.html import page
 from bagua_jax.experiments.config.messages import RunError
+from bagua_jax.experiments.runs._asynchronous.records import Recorder
 from bagua_jax.experiments.runs._files import checkpoint, folders, integrity
-from bagua_jax.experiments.runs._training import asynchronous
 from bagua_jax.experiments.runs.finished import load
 
 pytestmark = pytest.mark.quick
@@ -141,7 +141,7 @@ def test_incompatible_inputs_are_refused(run_async, flags, changes, why):
 def test_a_worker_raises_on_a_non_finite_loss(tmp_path):
     why = r"worker 3: the training loss is nan on step 2"
     like = {"x": np.ones(2)}
-    with asynchronous.Recorder(tmp_path, 3, every=1, like=like) as recorder:
+    with Recorder(tmp_path, 3, every=1, like=like) as recorder:
         recorder.step(1, 0.5, {"x": np.ones(2)})
         with pytest.raises(RunError, match=why):
             recorder.step(2, math.nan, {"x": np.ones(2)})
@@ -161,7 +161,7 @@ def test_a_worker_raises_on_a_non_finite_loss(tmp_path):
 def test_an_incomplete_record_is_truncated(tmp_path, lost, left):
     def record(*steps):
         like = {"x": np.zeros(3)}
-        with asynchronous.Recorder(tmp_path, 0, every=1, like=like) as recorder:
+        with Recorder(tmp_path, 0, every=1, like=like) as recorder:
             recorder.start(steps[0] - 1)
             for step in steps:
                 recorder.step(step, 0.5, {"x": np.full(3, step)})

@@ -10,10 +10,13 @@ from scipy import stats
 
 from bagua_jax import network, wire
 from bagua_jax.experiments import load
-from bagua_jax.experiments._reports.drawing import aligned, figures
+from bagua_jax.experiments._reports.drawing import figures
 from bagua_jax.experiments._reports.html import page
 from bagua_jax.experiments._reports.results import ranking
+from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
+from bagua_jax.experiments._reports.tables import result_tables
+from bagua_jax.experiments._reports.time_and_bytes import costs
 from bagua_jax.experiments.config import ConfigError
 from bagua_jax.experiments.config.networks import network_of
 from bagua_jax.experiments.runs.finished import Finished
@@ -26,18 +29,23 @@ def finished(values: list[float], metric="eval/loss", diverged=False) -> Finishe
     return Finished(None, {}, {"diverged": diverged}, lines, [], None)
 
 
+def cost_table(runs):
+    sheet = result_tables.of_costs(Standings.of(costs.align(runs), "eval/loss"))
+    return sheet.table, " ".join(sheet.notes)
+
+
 def test_the_target_is_the_best_value_that_all_runs_reach():
     runs = [
         finished([5, 2, 1, 3]),
         finished([5, 4, 2, 2]),
         finished([5, 0], diverged=1),
     ]
-    target, steps = aligned.reached(runs, "eval/loss")
+    target, steps = costs.reached(runs, "eval/loss")
     assert target == 2 and steps == [10, 20, 10]
-    target, steps = aligned.reached(runs, "eval/loss", 0.5)
+    target, steps = costs.reached(runs, "eval/loss", 0.5)
     assert np.isnan(steps[:2]).all() and steps[2] == 10
     runs = [finished(v, "eval/accuracy") for v in ([0.1, 0.9], [0.1, 0.5, 0.8])]
-    assert aligned.reached(runs, "eval/accuracy") == (0.8, [10, 20])
+    assert costs.reached(runs, "eval/accuracy") == (0.8, [10, 20])
 
 
 @pytest.mark.release
@@ -52,7 +60,7 @@ def test_runs_of_separate_commands_are_put_on_common_axes(lab):
     described = lab.root / "slow.yaml"
     link = "{latency_seconds: 0.01, gbit_per_second: 0.001}"
     described.write_text(f"{{between: {link}, per_node: 2}}")
-    shown = aligned.align(runs, str(described), compute=0.5)
+    shown = costs.align(runs, str(described), compute=0.5)
     steps = np.array([1.0, 2.0, 6.0])
     there = network_of(str(described), 4)
     assert there.num_nodes == 2
@@ -90,7 +98,7 @@ def test_predicted_seconds_use_the_placement_of_workers(lab):
         for places in ((2, 0, 3, 1), None)
     )
     assert placed != pytest.approx(in_order)
-    ((own,),) = (group.axes for group in aligned.align([run], "geo"))
+    ((own,),) = (group.axes for group in costs.align([run], "geo"))
     assert own["predicted"](12) == pytest.approx(12 * placed)
     assert page._seconds_by_network(run, "")["geo"].steady == pytest.approx(placed)
 
@@ -124,8 +132,7 @@ def test_seeds_share_a_row_and_row_names_omit_irrelevant_settings():
     # Two runs with equal settings get two rows, named after their folders.
     again = seeds.grouped([made(0), made(0, "runs/b")])
     assert [*again] == ["byte, in runs/a", "byte, in runs/b"]
-    shown = aligned.align([made(0), made(1)])
-    table, said = aligned.table(shown, "eval/loss")
+    table, said = cost_table([made(0), made(1)])
     (row,) = table.rows
     # The runs end at losses 1 and 2. They reach a loss of 2 after 5 and 10 steps, at
     # 0.2 s per step.
@@ -155,14 +162,14 @@ def test_ties_follow_a_paired_t_test():
         seen.add(tie)
     assert seen == {True, False}
     # A seed that only one setting has is ignored, even if its loss is the lowest.
-    finals = {"a": {0: 5, 1: 6}, "b": {0: 6, 1: 7, 2: 0}, "diverged": {}}
-    assert ranking.rank(finals, "loss") == ("a", [], [])
-    assert ranking.rank(finals, "accuracy").best == "b"
+    losses = np.array([[5, 6, np.nan], [6, 7, 0], [np.nan] * 3])
+    assert ranking.order(-losses) == [0, 1] and ranking.order(losses) == [1, 0]
+    assert not ranking.is_tie({0: 5, 1: 6}, {0: 6, 1: 7, 2: 0})
 
 
 def test_the_best_row_is_marked_and_rows_stay_on_one_line():
     runs = [made(s, label=f"{k} long label") for k in "ab" for s in (1, 2)]
-    table, said = aligned.table(aligned.align([*runs, made(0)]), "eval/loss")
+    table, said = cost_table([*runs, made(0)])
     console = Console(width=62)
     with console.capture() as printed:
         console.print(table)

@@ -14,8 +14,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from bagua_jax.experiments.runs._asynchronous.records import Recorder
 from bagua_jax.experiments.runs._files import integrity
-from bagua_jax.experiments.runs._training import asynchronous
 
 
 @contextlib.contextmanager
@@ -174,7 +174,7 @@ def test_a_clock_that_is_set_back_keeps_records_in_order(tmp_path, monkeypatch):
     like, wall = {"x": np.zeros(3)}, time.time()
     monkeypatch.setattr(time, "time", lambda: wall)
     for part in range(3):
-        with asynchronous.Recorder(tmp_path, 0, every=1, like=like) as recorder:
+        with Recorder(tmp_path, 0, every=1, like=like) as recorder:
             recorder.start(2 * part)
             for step in (1, 2):
                 wall -= 3600

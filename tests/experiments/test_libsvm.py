@@ -315,11 +315,11 @@ def test_too_large_a_file_is_refused_from_its_beginning(load, monkeypatch, pack)
 
 
 @pytest.mark.parametrize("dense", [2**22, 0])
-def test_the_test_features_are_a_matrix_and_have_rows(tmp_path, monkeypatch, dense):
+def test_the_test_features_are_a_matrix(tmp_path, monkeypatch, dense):
     monkeypatch.setattr(_libsvm_rows, "_ALWAYS_DENSE", dense)
     x, file = np.eye(20), tmp_path / "a.svm"
     dump_svmlight_file(x, np.arange(20) % 2, str(file), zero_based=False)
     features, _ = tasks.libsvm(str(file), test=str(file)).data(0, 2).test["test"]
     assert features.shape == x.shape
-    np.testing.assert_array_equal([np.asarray(features), features["rows"]], [x, x])
+    np.testing.assert_array_equal(np.asarray(features), x)
     np.testing.assert_array_equal(jax.jit(lambda a: a @ x[3])(features), x[3])

@@ -274,9 +274,8 @@ def test_simulate_runs_without_jit():
 
 
 def test_with_sgd_explains_an_unknown_name():
-    for kind in ValueError, KeyError:
-        with pytest.raises(kind, match="did you mean 'local_sgd'.*as keywords"):
-            with_sgd("local_sgd(local_steps=5)")
+    with pytest.raises(ValueError, match="did you mean 'local_sgd'.*as keywords"):
+        with_sgd("local_sgd(local_steps=5)")
 
 
 def test_randomness_that_cannot_be_reseeded_is_named():

@@ -1,15 +1,22 @@
 """Test the HTML report of finished runs: its text, and how a browser renders it."""
 
+import functools
 import re
 import shutil
+from pathlib import Path
 
+import numpy as np
 import pytest
 
 from bagua_jax import experiments
-from bagua_jax.experiments._reports.html import page
+from bagua_jax.experiments._reports.html import opening, page
+from bagua_jax.experiments._reports.results.standings import Standings
+from bagua_jax.experiments._reports.time_and_bytes import costs
+from bagua_jax.experiments.runs.finished import Finished
 
 pytestmark = pytest.mark.quick
 
+LEAD = "eval/accuracy"
 LONG = "late_by_two_steps_from_the_first_to_the_last"
 LATE = {"name": "delayed_gradients", "staleness": 2, "label": LONG}
 TWO = {
@@ -19,19 +26,29 @@ TWO = {
 }
 
 
-def curve(name: str, accuracies: list[float], sent: float, final: float) -> dict:
-    """Return the fields of a run that `page.summary` reads."""
-    facts = {"steady": sent, "warmup": sent, "warmup_steps": 0}
-    return {
-        "name": name,
-        "lead": "eval/accuracy",
-        "summary": {"eval/accuracy": final, "diverged": False},
-        "workers": 4,
-        "simulated": True,
-        "sent": facts,
-        "networks": {"10gbit": facts, "wan": {**facts, "steady": 1.0}},
-        "judged": {"step": [0, 2, 3], "metrics": {"eval/accuracy": accuracies}},
-    }
+def curve(name, accuracies, sent, *finals, diverged=False) -> costs.Aligned:
+    """Make a setting with a final accuracy for each seed, and a cost for each step."""
+    points = zip([0, 2, 3], accuracies, strict=False)
+    records = [{"step": step, LEAD: x} for step, x in points]
+    runs = []
+    for seed, final in enumerate(finals):
+        settings = {"seed": seed, "where": "simulate", "workers": 4}
+        summary = {"label": name.partition(", ")[0], LEAD: final, "diverged": diverged}
+        runs.append(Finished(Path(), settings, summary, records, [], None))
+    per_step = {"steps": 1, "bytes": sent, "10gbit": sent, "wan": 1.0}
+    axes = {k: functools.partial(np.multiply, x) for k, x in per_step.items()}
+    return costs.Aligned(name, runs, [axes] * len(runs))
+
+
+def summary(shown: list[costs.Aligned]) -> list[str]:
+    rose = {setting.name: "" for setting in shown}
+    networks = {name: name for name in ("10gbit", "wan")}
+    return opening.sentences(Standings.of(shown, LEAD), rose, networks)
+
+
+def test_the_opening_names_all_runs_that_tie_for_the_fewest_bytes():
+    shown = [curve(k, [0.1, 0.9], x, 0.9) for k, x in {"a": 4, "b": 8, "c": 4}.items()]
+    assert summary(shown)[1].endswith("a and c sent the fewest bytes.")
 
 
 def test_the_summary_names_the_best_run_by_accuracy_bytes_and_network():
@@ -39,27 +56,24 @@ def test_the_summary_names_the_best_run_by_accuracy_bytes_and_network():
         curve("fast", [0.1, 0.9, 0.91], 9.0, 0.91),
         curve("small", [0.1, 0.7, 0.88], 2.0, 0.88),
     )
-    best, bytes_, networks = page.summary([fast, small])
+    best, bytes_, networks = summary([fast, small])
     assert best == "Of 2 settings, fast ended with the best test accuracy, 91.0 %."
     # Both runs reach 88 %: `fast` after 2 steps of 9 bytes, `small` after 3
     # steps of 2 bytes. On the network wan, every step of both runs costs 1.
     assert "(88.0 %), small sent the fewest bytes" in bytes_
     assert "small on 10gbit; fast on wan" in networks
     cheap = curve("cheap", [0.1, 0.9, 0.41], 0.01, 0.41)
-    _, behind, bytes_, _ = page.summary([fast, small, cheap])
+    _, behind, bytes_, _ = summary([fast, small, cheap])
     assert behind.endswith(": cheap.") and "(88.0 %), small sent" in bytes_
-    assert "fewest" not in " ".join(page.summary([fast, cheap]))
-    diverged = {**fast, "summary": {"diverged": True}}
-    assert page.summary([diverged]) == ["No run ended with finite numbers."]
+    assert "fewest" not in " ".join(summary([fast, cheap]))
+    diverged = curve("fast", [0.1], 9.0, None, diverged=True)
+    assert summary([diverged]) == ["No run ended with finite numbers."]
 
 
 def test_a_single_seed_is_not_ranked_against_means_over_seeds():
-    finals = {"a, rate 1": {0: 0.7, 1: 0.9}, "b": {0: 0.72, 1: 0.84}, "c": {0: 0.99}}
-    shown = [
-        curve(name, [], 1.0, sum(own.values()) / len(own)) | {"finals": own}
-        for name, own in finals.items()
-    ]
-    best, ties, single = page.summary(shown)
+    finals = {"a, rate 1": (0.7, 0.9), "b": (0.72, 0.84), "c": (0.99,)}
+    shown = [curve(name, [], 1.0, *own) for name, own in finals.items()]
+    best, ties, single = summary(shown)
     assert "a (rate 1) ended with the best test accuracy, 80.0 % (mean of 2" in best
     assert ties.startswith("The next, b, differs by -2 [-53, +49] points (95 %")
     assert single.endswith("one seed: c.")

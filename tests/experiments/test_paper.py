@@ -11,16 +11,22 @@ from scipy import stats
 
 from bagua_jax.experiments._commands.shared import base
 from bagua_jax.experiments._reports import report
-from bagua_jax.experiments._reports.drawing import aligned, colors, figures
+from bagua_jax.experiments._reports.drawing import colors, figures
 from bagua_jax.experiments._reports.results import ranking
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
-from bagua_jax.experiments._reports.tables import columns, export
+from bagua_jax.experiments._reports.tables import columns, export, result_tables
+from bagua_jax.experiments._reports.time_and_bytes import costs
 from bagua_jax.experiments.runs.finished import Finished
 
 pytestmark = pytest.mark.quick
 
 ODD = "=a_b & [c]%#$x$|β"
+
+
+def cost_table(runs):
+    sheet = result_tables.of_costs(Standings.of(costs.align(runs), "eval/loss"))
+    return sheet.table, " ".join(sheet.notes)
 
 
 @pytest.fixture
@@ -48,7 +54,7 @@ def test_a_difference_has_the_interval_of_a_paired_t_test(count):
 def test_a_far_worse_row_shows_its_difference_and_rounding_reads_same(made):
     values = {"best": (1, 2), "far": (4, 7), "twin": (1 + 1e-7, 2 + 1e-7)}
     runs = [made(k, x, seed) for k, own in values.items() for seed, x in enumerate(own)]
-    table, _ = aligned.table(aligned.align(runs), "eval/loss")
+    table, _ = cost_table(runs)
     column = table.headers.index(ranking.DIFFERENCE)
     assert {row[0].plain: row[column].plain for row in table.rows} == {
         "best *": "",
@@ -127,7 +133,7 @@ def test_a_cost_that_rests_on_the_first_evaluation_is_named(made):
     run = made()
     often = run._replace(metrics=[{"step": 5, "eval/loss": 2.0}, run.metrics[-1]])
     for own, is_named in ((run, True), (often, False)):
-        _, note = aligned.table(aligned.align([own]), "eval/loss")
+        _, note = cost_table([own])
         assert ("smaller eval_every" in note) == is_named
 
 

@@ -215,14 +215,3 @@ def test_a_run_records_the_version_of_the_code(lab):
     lab.run(where="simulate", steps=1)
     facts = json.loads((lab.folder() / "environment.json").read_text())
     assert facts["versions"]["bagua-jax"] == bagua_jax.__version__
-
-
-def test_the_opening_names_all_runs_that_tie_for_the_fewest_bytes():
-    judged = {"step": [0, 10], "metrics": {"eval/acc": [0.1, 0.9]}}
-    common = {"lead": "eval/acc", "judged": judged, "networks": {}}
-    common |= {"summary": {"eval/acc": 0.9}, "simulated": True, "workers": 4}
-    runs = [
-        common | {"name": k, "sent": {"steady": x, "warmup": x, "warmup_steps": 0}}
-        for k, x in {"a": 4, "b": 8, "c": 4}.items()
-    ]
-    assert page.summary(runs)[1].endswith("a and c sent the fewest bytes.")

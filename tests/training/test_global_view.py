@@ -15,7 +15,6 @@ from jax.experimental.ode import odeint
 
 import bagua_jax
 from bagua_jax import Workers
-from bagua_jax.training._global_batch import interpreter
 
 pytestmark = pytest.mark.quick
 
@@ -481,18 +480,3 @@ def test_value_and_mean_gradient_of_random_programs_match_plain_jax(names):
 
     expected, found, _ = both(function, params={k: PARAMS[k] for k in ("w", "b")})
     require_equal(expected, found, rtol=2e-5)
-
-
-@pytest.mark.parametrize("name", ["dense", "scanned_layers", "custom_rule_of_rows"])
-def test_the_released_function_parts_still_splits_a_gradient(name):
-    @jax.jit
-    def split(params, x):
-        loss_fn = lambda p: (LOSSES[name](p, x), None)  # noqa: E731
-        value, _, parts, _ = interpreter.parts(
-            loss_fn, params, N, None, (), lambda x: x
-        )
-        return value, jax.tree.map(lambda part: N * part, parts)
-
-    require_equal(
-        jax.jit(jax.value_and_grad(LOSSES[name]))(PARAMS, X), split(PARAMS, X)
-    )

@@ -105,10 +105,7 @@ def test_dividing_by_a_per_worker_sample_count_warns(devices):
 
 
 def test_in_specs_with_the_data_axis_split_the_batch_rows(devices):
-    """P("data") splits the rows, as everywhere in JAX.
-
-    With exactly one row per worker, the leading axis is removed and a warning is given.
-    """
+    """P("data") splits the rows, as everywhere in JAX, also one row per worker."""
     shapes = []
 
     def loss_fn(p, x):
@@ -118,7 +115,7 @@ def test_in_specs_with_the_data_axis_split_the_batch_rows(devices):
     value, found = train(loss_fn, jnp.arange(8.0), in_specs=P("data"))
     assert (value, found, shapes[0]) == (3.5, [], (2,))
     value, found = train(loss_fn, jnp.arange(4.0), in_specs=P("data"))
-    assert (value, shapes[-1]) == (1.5, ()) and "'batch'" in found[0]
+    assert (value, found, shapes[-1]) == (1.5, [], (1,))
     value, found = train(loss_fn, jnp.arange(4.0), in_specs="batch")
     assert (value, found, shapes[-1]) == (1.5, [], (1,))
 

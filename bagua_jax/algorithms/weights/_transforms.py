@@ -206,14 +206,11 @@ def _with_warmup(
     step: Callable[..., Any],
     warmup_steps: int,
     axis_name: AxisName,
-    roles: state_fields.Roles = state_fields.DEFAULT_ROLES,
-    client: _client.Client | None = None,
-    caller: str = "weights.transform",
+    roles: state_fields.Roles,
+    client: _client.Client | None,
+    caller: str,
 ) -> Callable[..., tuple[Any, Any]]:
-    """Average the models after each step of a warm-up; then call ``step``.
-
-    Pickled transforms of earlier versions pass only the first three arguments.
-    """
+    """Average the models after each step of a warm-up; then call ``step``."""
     numbers = client._briefing.numbers if client else {}  # of `client.record`
     branch = client._in_a_branch() if client else lambda function: function
 

@@ -26,10 +26,10 @@ from bagua_jax.compressors import Compressor
 from bagua_jax.experiments._data import inputs
 from bagua_jax.experiments._data.feed import feed
 from bagua_jax.experiments._estimates import baseline
-from bagua_jax.experiments._reports.drawing.aligned import reached
 from bagua_jax.experiments._reports.quality import direction
 from bagua_jax.experiments._reports.time_and_bytes import hosts
 from bagua_jax.experiments._reports.time_and_bytes.clock import Clock
+from bagua_jax.experiments._reports.time_and_bytes.costs import reached
 from bagua_jax.experiments.config import ExperimentConfig, Run, _caches, catalog, sweep
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._accounting import (

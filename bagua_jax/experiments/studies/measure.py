@@ -41,12 +41,6 @@ AXIS = _by_name.AXIS
 _MIN_BURN = 8
 
 
-class _UnknownNameError(ValueError, KeyError):
-    """Also a ``KeyError``, which earlier versions raised."""
-
-    __str__ = ValueError.__str__
-
-
 class Estimate(NamedTuple):
     """One or several measured numbers.
 
@@ -96,7 +90,7 @@ def with_sgd(
     if callable(name):
         declared = _by_name.name_of(name)
         if declared is None:
-            raise _UnknownNameError(
+            raise ValueError(
                 "with_sgd: a function must have the decorator @algorithm, which states "
                 f"its place in a chain; got {name!r}. If it returns the whole update, "
                 "pass it to simulate as it is."
@@ -107,7 +101,7 @@ def with_sgd(
             str(name).partition("(")[0], _by_name.REGISTRY, 1
         )
         hint = f" (did you mean {near[0]!r}?)" if near else ""
-        raise _UnknownNameError(
+        raise ValueError(
             f"with_sgd: no algorithm is called {name!r}{hint}. Pass the bare name, and "
             'options as keywords, as in with_sgd("local_sgd", local_steps=5).'
         )

@@ -13,7 +13,7 @@ _MAX_GRAM_SIZE = 500  # larger eigenvalue problems are solved iteratively
 class Curvature(NamedTuple):
     """Bounds on the eigenvalues of the Hessian of a loss.
 
-    The last three are for proofs. A pickle of 0.15.0 or earlier lacks them.
+    The last three are for proofs.
 
     Attributes:
         largest: the smoothness, given any batch.

@@ -129,7 +129,7 @@ def libsvm(
             found["gap"] = jnp.mean(train["weights"] * excess) + penalty
         if test_rows:
             features, y = known["test"]
-            found |= kind.test_metrics(_libsvm_rows.product(features, x), y)
+            found |= kind.test_metrics(features @ x, y)
         return dict(sorted(found.items()))
 
     def smoothness_of(matrix):

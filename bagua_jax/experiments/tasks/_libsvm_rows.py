@@ -26,24 +26,6 @@ def stored(matrix: Any) -> "Dense | Padded":
     return Padded(matrix, width)
 
 
-def product(features: Any, x: jax.Array) -> jax.Array:
-    """Multiply the result of ``features()``, a matrix, or dense samples by x."""
-    return (features["rows"] if type(features) is dict else features) @ x
-
-
-class _Matrix(np.ndarray):
-    """A matrix that programs for version 0.7.0 can read as ``["rows"]``."""
-
-    def __getitem__(self, key: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        is_rows = isinstance(key, str) and key == "rows"
-        return np.asarray(self)[... if is_rows else key]
-
-    def __array_wrap__(
-        self, array: Any, context: Any = None, return_scalar: bool = False
-    ) -> Any:
-        return np.asarray(array)[()]
-
-
 class Dense:
     """Samples ``{"rows": [N, d]}``."""
 
@@ -57,7 +39,7 @@ class Dense:
 
     def features(self, dtype: Any) -> np.ndarray:
         """Return all rows as a matrix."""
-        return self.matrix.astype(dtype).toarray().view(_Matrix)
+        return self.matrix.astype(dtype).toarray()
 
     def times(self, batch: Any, x: jax.Array) -> jax.Array:
         """Multiply the rows of a batch by x."""

@@ -36,37 +36,28 @@ def of_array(x: Any, batch: int | None) -> Axis:
     return 0 if batch is not None and jnp.shape(x)[:1] == (batch,) else None
 
 
-def guess_size(
-    jaxpr: Any, consts: Sequence[Any], is_data: Sequence[bool], n: int
-) -> int | None:
-    """Guess the batch size from the leading dimensions of data and random noise.
+def guess_size(jaxpr: Any, n: int) -> int | None:
+    """Guess the batch size of a loss without a batch from the shapes of its noise.
 
-    Only multiples of n are candidates. The data may also hold weights, such as those of
-    a teacher model. So the best guess is the length that appears as an output axis of
-    the most matrix products, convolutions and gathers. Ties go to the most frequent
-    length.
+    Only multiples of n are candidates. The best guess is the leading dimension that
+    appears as an output axis of the most matrix products, convolutions and gathers.
+    Ties go to the most frequent length.
 
     Args:
         jaxpr: the jaxpr of the loss; its inputs are the parameters.
-        consts: its constants.
-        is_data: for each constant, whether it may hold rows of the batch.
         n: number of workers.
 
     Returns:
         The batch size, or ``None`` if no length is a multiple of n.
     """
-    shapes = [jnp.shape(x) for x, t in zip(consts, is_data, strict=True) if t]
-    sizes = [shape[0] for shape in (*shapes, *_random_shapes(jaxpr)) if shape]
+    sizes = [shape[0] for shape in _random_shapes(jaxpr) if shape]
     candidates = dict.fromkeys(s for s in sizes if s and s % n == 0)
     if len(candidates) < 2:
         return next(iter(candidates), None)
 
     def count_products(batch: int) -> int:
         kept: list[Any] = []
-        axes = [
-            of_array(x, batch) if t else None
-            for x, t in zip(consts, is_data, strict=True)
-        ]
+        axes: list[Any] = [None] * len(jaxpr.constvars)
         _walk_jaxpr(jaxpr, [PARAMS] * len(jaxpr.invars), batch, axes, kept)
         return len(kept)
 

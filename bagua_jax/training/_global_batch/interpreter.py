@@ -4,11 +4,8 @@ The jaxpr of the loss runs with parameters ``[n, ...]``: where a parameter meets
 batch, each worker's rows use the worker's own. If an operation mixes the rows of
 different workers with parameters, it gets the mean of the models.
 
-:func:`parts` does the same to the derivative of a loss of one model, with a tangent per
-worker. Only programs written for earlier versions call it: for one model,
+This interpreter gets no new rules. For one model,
 :mod:`bagua_jax.training._exchange.interpreter` runs the gradient itself.
-
-This interpreter is frozen: it keeps released numbers, and gets no new rules.
 """
 
 import functools
@@ -23,7 +20,7 @@ from jax.extend.core import Literal
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax.training._exchange.grid import Grid
-from bagua_jax.training._global_batch import batch_axes, custom_backward
+from bagua_jax.training._global_batch import batch_axes
 from bagua_jax.training._global_batch.batch_axes import LOST, PARAMS, has_rows
 from bagua_jax.training._global_batch.tangents import (
     Global,
@@ -45,101 +42,36 @@ _UNARY = {"neg", "convert_element_type", "copy", "reduce_precision", "real", "co
 _ELEMENTWISE = {"mul", "div", "add", "sub"}
 
 
-def parts(
-    fun: Callable[[Any], tuple[jax.Array, Any]],
-    params: Any,
-    n: int,
-    batch: int | None,
-    others: Sequence[Any],
-    place: Callable[[jax.Array], jax.Array],
-) -> tuple[jax.Array, Any, Any, str]:
-    """Evaluate a loss of the global batch, and each worker's part of its gradient.
-
-    Args:
-        fun: ``fun(params) -> (loss, aux)``, a scalar and any tree.
-        params: tree of floating arrays.
-        n: number of workers.
-        batch: number of rows B of the batch; each worker has B / n consecutive rows.
-            ``None`` infers B from the arrays that the loss reads.
-        others: arrays that are not batch data, even if their first axis has length B.
-        place: puts row k of an array [n, ...] on worker k.
-
-    Returns:
-        The loss; aux; the parts, a tree like ``params`` of arrays [n, ...] whose sum
-        over the workers is the gradient; and a warning if some parts are equal on all
-        workers, or an empty string.
-    """
-
-    def linearized(tangents, params):
-        loss, derivative, aux = jax.linearize(fun, params, has_aux=True)
-        return derivative(tangents), loss, aux
-
-    closed, shapes = jax.make_jaxpr(linearized, return_shape=True)(params, params)
-    leaves, structure = jax.tree.flatten(params)
-    program = _Interpreter(n, batch or _guess_batch(closed, others, n), others, place)
-    known, linear = program.partial_eval(closed, leaves)
-    spread = lambda x: place(jnp.broadcast_to(x, (n, *jnp.shape(x))))  # noqa: E731
-    tangents = jax.eval_shape(lambda: [spread(x) for x in leaves])
-    one = jnp.ones((), shapes[0].dtype)
-    (gradients,) = jax.linear_transpose(linear, tangents)(one)
-    _, loss, aux = jax.tree.unflatten(jax.tree.structure(shapes), [None, *known])
-    return loss, aux, structure.unflatten(map(place, gradients)), program.warning()
-
-
-def parts_of_models(
-    fun: Callable[[Any], tuple[jax.Array, Any]],
-    models: Any,
-    n: int,
-    batch: int | None,
-    others: Sequence[Any],
-    place: Callable[[jax.Array], jax.Array],
-) -> tuple[jax.Array, Any, Any, str]:
-    """Do the same as :func:`parts`, but with a separate model per worker.
-
-    ``fun`` takes one model, and ``models`` is a tree of arrays [n, ...]. Each worker's
-    rows of the batch go through the worker's model.
-    """
-
-    def make(closed):
-        rows = batch or _guess_batch(closed, others, n)
-        return _Interpreter(n, rows, others, place), closed.consts
-
-    loss, aux, gradients, program = _run_models(fun, models, make)
-    return loss, aux, gradients, program.warning()
-
-
 def of_models(
     fun: Callable[[Any], tuple[jax.Array, Any]],
     models: Any,
     grid: Grid,
     find_rows: Callable[[Any], tuple[Sequence[Any], list[int | None]]],
 ) -> tuple[jax.Array, Any, Any, list[str]]:
-    """Do the same as :func:`parts_of_models`, without a guess of the batch's arrays.
+    """Evaluate a loss of the global batch, each worker's rows with its own model.
 
-    ``find_rows`` gets the loss's closed jaxpr, and returns the constants to run it with
-    and the batch axis of each.
-    The last result names the operations that ran on the mean of the models.
+    Args:
+        fun: ``fun(params) -> (loss, aux)``, a scalar and any tree, for one model.
+        models: tree of floating arrays [n, ...].
+        grid: the workers; each has B / n consecutive rows of the batch.
+        find_rows: gets the loss's closed jaxpr, and returns the constants to run it
+            with and the batch axis of each.
+
+    Returns:
+        The loss; aux; its gradient, a tree like ``models``; and the operations that ran
+        on the mean of the models.
     """
-
-    def make(closed):
-        consts, rows = find_rows(closed)
-        found = zip(consts, rows, strict=True)
-        named = [(x, axis) for x, axis in found if axis is not None]
-        # Noise and broadcast parameters are recognized by the number of rows.
-        lengths = [jnp.shape(x)[axis] for x, axis in named]
-        batch = lengths[0] if lengths else _guess_batch(closed, closed.consts, grid.n)
-        axes = {id(x): axis for x, axis in named}
-        return _Interpreter(grid.n, batch, (), grid.place, axes, grid), consts
-
-    loss, aux, gradients, program = _run_models(fun, models, make)
-    return loss, aux, gradients, program.averaged
-
-
-def _run_models(fun: Any, models: Any, make: Any) -> tuple[jax.Array, Any, Any, Any]:
-    """Return loss, aux, gradients, and the interpreter that ``make`` has made."""
     one = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), models)
     closed, shapes = jax.make_jaxpr(fun, return_shape=True)(one)
-    program, consts = make(closed)
+    consts, rows = find_rows(closed)
+    found = zip(consts, rows, strict=True)
+    named = [(x, axis) for x, axis in found if axis is not None]
+    # Noise and broadcast parameters are recognized by the number of rows.
+    if named:
+        batch = jnp.shape(named[0][0])[named[0][1]]
+    else:
+        batch = batch_axes.guess_size(closed.jaxpr, grid.n)
+    program = _Interpreter(grid, batch, {id(x): axis for x, axis in named})
 
     def loss_fn(models):
         args = [PerWorker(x) for x in jax.tree.leaves(models)]
@@ -147,93 +79,23 @@ def _run_models(fun: Any, models: Any, make: Any) -> tuple[jax.Array, Any, Any, 
         return jax.tree.unflatten(jax.tree.structure(shapes), map(_worker_mean, outs))
 
     (loss, aux), gradients = jax.value_and_grad(loss_fn, has_aux=True)(models)
-    return loss, aux, jax.tree.map(program.place, gradients), program
-
-
-def _guess_batch(closed: Any, others: Sequence[Any], n: int) -> int | None:
-    known = {id(x) for x in others}
-    is_data = [id(x) not in known for x in closed.consts]
-    return batch_axes.guess_size(closed.jaxpr, closed.consts, is_data, n)
+    return loss, aux, jax.tree.map(grid.place, gradients), program.averaged
 
 
 class _Interpreter:
     """Evaluate a jaxpr that is linear in tangents, with one tangent per worker."""
 
-    def __init__(
-        self,
-        n: int,
-        batch: int | None,
-        others: Sequence[Any],
-        place: Callable[[Any], Any],
-        named: dict[int, int] | None = None,
-        grid: Grid | None = None,
-    ):
-        self.n, self.batch, self.place, self.grid = n, batch, place, grid
+    def __init__(self, grid: Grid, batch: int | None, named: dict[int, int]):
+        self.grid = grid
+        self.n = grid.n
+        self.place = grid.place
+        self.batch = batch
         self.named = named  # the batch axis of each array of the batch, by identity
-        self.others = {id(x) for x in others}
         self.averaged: list[str] = []  # operations that got the mean of the tangents
-        self.is_divided = False  # whether any operation ran on each worker's rows
-
-    def warning(self) -> str:
-        """Return the warning about gradient parts that are equal on all workers.
-
-        The text is empty if there are no such parts.
-        """
-        if self.n == 1 or (self.is_divided and not self.averaged):
-            return ""
-        if not self.averaged:
-            return (
-                f"all {self.n} workers have the same gradient. The gradient is "
-                "correct, but there is nothing to exchange. Either the loss has no "
-                "batch that the workers can divide (its length must be a multiple of "
-                "their number), or the loss averages the batch before any operation "
-                "with parameters."
-            )
-        others = " and others" * (len(self.averaged) > 1)
-        return (
-            f"{self.averaged[0]}{others}: this operation mixes the rows of different "
-            "workers with parameters, so that its part of the gradient is equal on all "
-            "workers."
-        )
-
-    def partial_eval(
-        self, closed: Any, params: Sequence[Any]
-    ) -> tuple[list[Any], Callable[[Sequence[Any]], Any]]:
-        """Run everything that does not depend on the tangents.
-
-        Returns:
-            All outputs but the first, and a function from tangents [n, ...] to the
-            first output.
-        """
-        jaxpr, count = closed.jaxpr, len(params)
-        env = self.constants(jaxpr, closed.consts)
-        for v, x in zip(jaxpr.invars[count:], params, strict=True):
-            env[v] = Global(x, PARAMS)
-        depends, rest = set(jaxpr.invars[:count]), []
-        for eqn in jaxpr.eqns:
-            if any(not isinstance(v, Literal) and v in depends for v in eqn.invars):
-                depends.update(eqn.outvars)
-                rest.append(eqn)
-            else:
-                self._evaluate([eqn], env)
-        derivative, *others = jaxpr.outvars
-
-        def linear(tangents):
-            tangents = map(PerWorker, tangents)
-            inner = env | dict(zip(jaxpr.invars, tangents, strict=False))
-            self._evaluate(rest, inner)
-            return _worker_mean(self.read(inner, derivative))
-
-        return [self.read(env, v).x for v in others], linear
 
     def constants(self, jaxpr: Any, consts: Sequence[Any]) -> dict[Any, Value]:
         """Return the values of a jaxpr's constants, with their batch axes."""
-        axes = [
-            None if id(x) in self.others else batch_axes.of_array(x, self.batch)
-            for x in consts
-        ]
-        if self.named is not None:
-            axes = [self.named.get(id(x)) for x in consts]
+        axes = [self.named.get(id(x)) for x in consts]
         return dict(zip(jaxpr.constvars, map(Global, consts, axes), strict=True))
 
     @staticmethod
@@ -263,7 +125,7 @@ class _Interpreter:
         """Run an operation of the global program unchanged."""
         axes = batch_axes.follow(eqn, [v.axis for v in ins], self.batch)
         outs = jaxprs.apply(eqn, *(v.x for v in ins))
-        if self.named is not None and all(v.axis is None for v in ins):
+        if all(v.axis is None for v in ins):
             # Positions are no rows, even if there are as many; noise may be.
             axes = axes if batch_axes.draws(eqn) else [None] * len(axes)
         return [Global(x, axis) for x, axis in zip(outs, axes, strict=True)]
@@ -283,8 +145,6 @@ class _Interpreter:
                 return self._run_cond(form, ins)
             case forms.ShardMap() if outs := self._run_shard_map(form, ins):
                 return outs
-        if name == "custom_lin":
-            return custom_backward.run(self, eqn, ins)
         first = ins[0]
         if isinstance(first, PerWorker) and name in _UNARY:
             (x,) = jax.vmap(functools.partial(jaxprs.apply, eqn))(first.x)
@@ -399,7 +259,7 @@ class _Interpreter:
             ``None`` if the workers communicate in it, or it has a custom backward pass.
         """
         grid = self.grid
-        if grid is None or not set(grid.axes) <= form.axes:
+        if not set(grid.axes) <= form.axes:
             return None
         is_own = [isinstance(v, PerWorker) for v in ins]
         specs = list(zip(is_own, form.in_specs, strict=True))
@@ -413,7 +273,6 @@ class _Interpreter:
             xs = [x[0] if own else x for x, own in zip(xs, is_own, strict=True)]
             return jaxprs.eval_varying(form.body, xs, grid.axes)
 
-        self.is_divided = True
         outs = jax.shard_map(
             body,
             in_specs=tuple(jax.P(grid.axes, *s) if own else s for own, s in specs),
@@ -518,7 +377,6 @@ class _Interpreter:
 
     def _merge_rows(self, x: jax.Array, k: int) -> jax.Array:
         """Undo ``split_rows``: [n, .., B / n, ..] -> [.., B, ..]."""
-        self.is_divided = True
         x = jnp.moveaxis(x, 0, k)
         return x.reshape(*x.shape[:k], -1, *x.shape[k + 2 :])
 

@@ -19,7 +19,6 @@ from bagua_jax.training._global_batch.each_worker import (
     each_worker,
     exchange_all,
     is_inside,
-    wrap_gradients,
 )
 from bagua_jax.training._global_batch.worker_gradients import (
     Models,
@@ -30,7 +29,7 @@ from bagua_jax.training._global_batch.worker_gradients import (
 from bagua_jax.training._shards import wrapper
 from bagua_jax.training.workers import Workers
 
-__all__ = ["each_worker", "spread", "wrap_gradients"]  # released from this module
+__all__ = ["each_worker", "spread"]
 
 
 def spread(

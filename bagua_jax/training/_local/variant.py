@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import functools
 import itertools
 import re
 from collections.abc import Callable, Collection
@@ -56,11 +55,7 @@ class Settings:
     built_in: list[str] = dataclasses.field(default_factory=list)  # see `batch_size`
     # Names of arrays, from all traces so far; see `uses`.
     buffers: set[str] = dataclasses.field(default_factory=set)
-
-    @functools.cached_property
-    def checks(self) -> trained.Checks:
-        """The checks of ``params``. It is no field, because pickles of 0.15 lack it."""
-        return trained.Checks()
+    checks: trained.Checks = dataclasses.field(default_factory=trained.Checks)
 
 
 class Signature(NamedTuple):

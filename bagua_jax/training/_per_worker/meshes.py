@@ -11,7 +11,7 @@ from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal.mesh_axes import auto_mesh, is_explicit, layouts
-from bagua_jax._internal.mesh_axes import tracing_on as tracing_on  # released here
+from bagua_jax._internal.mesh_axes import tracing_on as tracing_on
 from bagua_jax._internal.mesh_axes.layouts import AnyMesh
 from bagua_jax._internal.replication import AxisName, axis_names
 

@@ -15,7 +15,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import warning
 from bagua_jax._internal.old_versions import added_fields
 
 BATCH = "batch"
@@ -153,8 +152,7 @@ def batch_specs(workers: Any, inputs: tuple, in_specs: Any) -> Any:
     """Interpret ``P(axis)`` like ``jax.jit``: a batch of B rows, B / n per worker.
 
     :meth:`bagua_jax.Workers.loop` interprets the same spec as one row per worker, and
-    drops the axis. For compatibility with released versions, this function does the
-    same, with a warning, if the inputs have exactly n rows.
+    drops the axis.
     """
     if in_specs is None:
         return None
@@ -163,18 +161,7 @@ def batch_specs(workers: Any, inputs: tuple, in_specs: Any) -> Any:
         full = jax.tree.broadcast(specs, tuple(inputs), is_leaf=is_spec)
     except (TypeError, ValueError):
         return in_specs  # flat_specs raises the error
-    pairs = zip(jax.tree.leaves(tuple(inputs)), spec_leaves(full), strict=True)
-    sizes = {np.shape(x)[:1] for x, spec in pairs if spec == workers.spec}
-    if not sizes:
-        return in_specs
-    if sizes == {(workers.num_workers,)}:
-        if workers.num_workers > 1:
-            warning.warn(
-                f"data_parallel: in_specs has {workers.spec} for an input with "
-                f"{workers.num_workers} rows, one per worker, so the step gets it "
-                "without its leading axis. To keep the axis, pass 'batch' instead of "
-                f"{workers.spec}."
-            )
+    if not any(spec == workers.spec for spec in spec_leaves(full)):
         return in_specs
     return jax.tree.map(
         lambda spec: BATCH if spec == workers.spec else spec, specs, is_leaf=is_spec

@@ -28,13 +28,10 @@ from bagua_jax.experiments._reports.quality.curves import (
 )
 from bagua_jax.experiments._reports.quality.curves import words as metric_words
 from bagua_jax.experiments._reports.results.effects import named
-from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings.seeds import (
     in_legend,
     on_common_steps,
 )
-from bagua_jax.experiments._reports.tables import result_tables
-from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments._reports.time_and_bytes import (
     costs,
     origins,
@@ -43,11 +40,6 @@ from bagua_jax.experiments._reports.time_and_bytes import (
     traffic,
 )
 from bagua_jax.experiments._reports.time_and_bytes.costs import Aligned, known_axes
-
-Axis = costs.Axis  # this and the next three are released names
-AXES = costs.AXES
-align = costs.align
-reached = costs.reached
 
 _LOGARITHMIC = ("bytes", "seconds", "predicted")
 _DEFAULT = Layout()
@@ -76,19 +68,6 @@ ON_SCREEN = Style()
 ON_PAPER = Style(figures.look_on_paper)
 
 
-def table(
-    aligned: Sequence[Aligned],
-    metric: str,
-    target: float | None = None,
-    errors: bool = True,
-) -> tuple[Table, str]:
-    """Return :func:`.result_tables.of_costs` and its footnote; a released name."""
-    sheet = result_tables.of_costs(
-        Standings.of(aligned, metric, until=target), errors=errors
-    )
-    return sheet.table, " ".join(sheet.notes)
-
-
 def draw(
     aligned: Sequence[Aligned],
     metric: str,
@@ -104,7 +83,7 @@ def draw(
     Args:
         aligned: the runs.
         metric: shown in the lower row.
-        against: names in :data:`AXES`; axes that no run has are left out.
+        against: names in :data:`.costs.AXES`; axes that no run has are left out.
         path: path of the figure; its suffix determines the format.
         between: the network for predicted seconds.
         title: title above the figure.
@@ -149,7 +128,7 @@ def draw_panel(
     Args:
         aligned: the runs.
         metric: ``train/loss``, or a name such as ``eval/accuracy``.
-        axis: a name in :data:`AXES`.
+        axis: a name in :data:`.costs.AXES`.
         path: path of the figure; its suffix determines the format.
         between: the network for predicted seconds.
         width: in inches. At this width the text has 7 and 8 points.
@@ -305,7 +284,7 @@ def _label_metric(
 def _label_axis(
     panel: Any, aligned: Sequence[Aligned], axis: str, between: str, layout: Layout
 ) -> None:
-    name = rounds.worded(AXES[axis], (own.runs[0] for own in aligned))
+    name = rounds.worded(costs.AXES[axis], (own.runs[0] for own in aligned))
     name = simulated.worded(name, (own.runs[0] for own in aligned))
     if axis == "samples":
         name = f"{costs.sample_unit(own.runs[0] for own in aligned)} of all workers"

@@ -257,11 +257,6 @@ def scale_bytes(panel: Any) -> None:
     _set_log_x_axis(panel, "B")
 
 
-def scale_seconds(panel: Any) -> None:
-    """Make the horizontal axis logarithmic, in seconds."""
-    _set_log_x_axis(panel, "s")
-
-
 def scale_costs(panel: Any, unit: str, is_log: bool) -> None:
     """Scale the horizontal axis, and label it with SI prefixes if it has a unit."""
     from matplotlib import ticker

@@ -1,6 +1,5 @@
 """Write a self-contained HTML page about finished runs."""
 
-import functools
 import gzip
 import html
 import json
@@ -21,7 +20,6 @@ from bagua_jax.experiments._reports.html import opening, page_curves
 from bagua_jax.experiments._reports.html.page_curves import is_plotted, rounded
 from bagua_jax.experiments._reports.quality import direction, percent, stalled
 from bagua_jax.experiments._reports.quality.curves import (
-    cumulative,
     ended_above,
     seconds,
     thinned,
@@ -300,12 +298,6 @@ def _main_metric(runs: Sequence[Finished], better: str) -> str:
     return direction.stated(found[0], better)
 
 
-def sent(summary: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return a worker's bytes per step, for ``cumulative``; a released name."""
-    total = totals.in_program(summary)
-    return total.as_dict() if total else None
-
-
 def _seconds_by_network(run: Finished, between: str) -> _Seconds:
     """Predict the communication time on ``between`` and on all presets."""
     counted = messages.of(run.summary, run.run)
@@ -371,40 +363,6 @@ def _opening(table: Standings, between: str) -> str:
         rule = f"Ranked by {name}; {direction.said(table.metric)}."
         notes.insert(0, rule)
     return text + _html_paragraph(notes) if notes else text
-
-
-def summary(shown: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return :func:`.opening.sentences` for the page's data; a released name.
-
-    Args:
-        shown: data of each setting of one task, as in the page. ``finals`` is its final
-            metric by seed, if it has several seeds.
-    """
-    table = Standings.of(map(_from_data, shown), shown[0]["lead"] if shown else "")
-    rose = {data["name"]: data.get("rose", "") for data in shown}
-    networks = {name: name for data in shown for name in data.get("networks", ())}
-    return opening.sentences(table, rose, networks)
-
-
-def _from_data(data: Mapping[str, Any]) -> costs.Aligned:
-    """Undo :func:`_chart_data`, as far as :func:`summary` needs it."""
-    lead = data["lead"]
-    judged = data.get("judged", {"step": [], "metrics": {}})
-    points = zip(judged["step"], judged["metrics"].get(lead, ()), strict=False)
-    records = [{"step": step, lead: x} for step, x in points if x is not None]
-    where = "simulate" if data["simulated"] else "devices"
-    label, _, _ = data["name"].partition(", ")  # this released form has no label
-    runs = []
-    for seed, final in (data.get("finals") or {0: data["summary"].get(lead)}).items():
-        settings = {"seed": seed, "where": where, "workers": data["workers"]}
-        numbers = data["summary"] | {"label": label, lead: final}
-        runs.append(Finished(Path(), settings, numbers, records, [], None))  # type: ignore[arg-type]
-    counts = data.get("networks", {}) | {"bytes": data.get("sent")}
-    if data.get("server"):
-        counts = {"bytes": data["uplink+downlink"]}
-    axes: dict[str, costs.Axis] = {"steps": np.asarray}
-    axes |= {k: functools.partial(cumulative, facts=x) for k, x in counts.items() if x}
-    return costs.Aligned(data["name"], runs, [axes] * len(runs))
 
 
 def _html_paragraph(lines: Iterable[str]) -> str:

@@ -7,35 +7,16 @@ from typing import NamedTuple
 
 import numpy as np
 
-from bagua_jax.experiments._reports.quality import direction, percent
+from bagua_jax.experiments._reports.quality import percent
 from bagua_jax.experiments._reports.settings.seeds import over_seeds
 from bagua_jax.experiments.runs.finished import Finished
 
-TIE = "=: ties with it, compared seed by seed (paired t-test, 95%)."  # a released name
 DIFFERENCE = "difference from the best"
 """Header of the column with :meth:`Difference.text`."""
 INTERVAL = "In brackets: the 95% interval, seed by seed."
 """Footnote that explains that column."""
 
 _ROUNDING = 1e-6  # relative size of differences that float32 cannot resolve
-
-
-class Ranking(NamedTuple):
-    """The best setting of a comparison, and its ties.
-
-    Attributes:
-        best: name of the best setting; empty if all diverged.
-        ties: settings that do not differ significantly from it.
-        unranked: settings with a single run, if others have several seeds.
-    """
-
-    best: str
-    ties: list[str]
-    unranked: list[str]
-
-    def mark(self, name: str) -> str:
-        """Return the marker of a setting in tables: * for the best."""
-        return " *" * (name == self.best)
 
 
 class Difference(NamedTuple):
@@ -155,27 +136,6 @@ def _by_means(merits: np.ndarray, rows: list[int], shared: int) -> list[int]:
     if (is_common := is_known[rows].all(0)).sum() >= shared:
         is_known &= is_common
     return sorted(rows, key=lambda row: -fmean(merits[row, is_known[row]]))
-
-
-def rank(finals: Mapping[str, Mapping[int, float]], metric: str) -> Ranking:
-    """Rank settings as :func:`order` does; a released name.
-
-    Args:
-        finals: the result of :func:`by_seed` for each setting of one task.
-        metric: its name; :func:`.direction.sign` says which values are better.
-
-    Example:
-        >>> rank({"a": {0: 2, 1: 4}, "b": {0: 3, 1: 3.5}, "lucky": {0: 1}}, "loss")
-        Ranking(best='a', ties=['b'], unranked=['lucky'])
-    """
-    names = [name for name in finals if finals[name]]
-    if not names:
-        return Ranking("", [], [])
-    seeds = {seed for name in names for seed in finals[name]}
-    values = np.array([[finals[x].get(k, math.nan) for k in seeds] for x in names])
-    best, *others = (names[row] for row in order(direction.sign(metric) * values))
-    ties = [name for name in others if is_tie(finals[best], finals[name])]
-    return Ranking(best, ties, [x for x in names if x not in (best, *others)])
 
 
 def are_all_same(finals: Sequence[Mapping[int, float]]) -> bool:

@@ -501,8 +501,3 @@ class Standings:
 def _bytes_per_step(run: Finished) -> float:
     sent = totals.in_program(run.summary)
     return sent.steady if sent else 0
-
-
-def best_of_each(groups: Mapping[str, Sequence[Finished]], metric: str) -> set[str]:
-    """Name the best setting of each label in each condition; a released name."""
-    return Standings.of_groups(groups, metric).best

@@ -133,7 +133,7 @@ def has_no_peers(run: Conditions | None) -> bool:
 
 
 def flat(summary: Summary) -> dict[str, Any]:
-    """Return the traffic of a summary in the released form of ``search.Count``."""
+    """Return the traffic of a summary in the form of ``search.Count``."""
     return summary["wire"] | {k: x for k, x in summary.items() if k != "wire"}
 
 

@@ -17,7 +17,6 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -343,27 +342,6 @@ def _let_save(groups: Sequence[_Team], number: int, policy: Policy) -> None:
             if _detect_hang(team, groups, policy):
                 team.stop()
         time.sleep(_POLL_SECONDS)
-
-
-@contextlib.contextmanager
-def exit_on_sigterm() -> Iterator[None]:
-    """Make SIGTERM raise ``SystemExit``, for launchers that users have written."""
-    before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    report = sys.unraisablehook
-
-    def send_again(ignored):
-        """Send SIGTERM again if Python ignored its SystemExit, as in a GC callback."""
-        if ignored.exc_type is SystemExit:
-            threading.Timer(0.05, os.kill, (os.getpid(), signal.SIGTERM)).start()
-        else:
-            report(ignored)
-
-    sys.unraisablehook = send_again
-    try:
-        yield
-    finally:
-        sys.unraisablehook = report
-        signal.signal(signal.SIGTERM, before)
 
 
 def _start_team(team: _Team, count: int, folder: Path, log: str, shown: bool) -> None:

@@ -85,11 +85,6 @@ def require_covered(task: Task, batches: Feed) -> None:
         )
     elif curvature.smallest is None:
         raise ValueError("its loss is not convex. Use nonconvex=0")
-    elif curvature.evaluate is None:
-        raise ValueError(
-            "its task is from a pickle of an earlier version, which lacks constants "
-            "that a proof needs. Make the task again"
-        )
     elif task.evaluate is not curvature.evaluate or task.weight:
         raise ValueError(
             "its task has another evaluate or weight than the one that its constants "

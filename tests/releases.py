@@ -18,6 +18,7 @@ RELEASES = {
     "74a76dbe": ("0.13.0", 6),
     "ee00cc2b": ("0.14.0", 6),
     "9e203c84": ("0.15.0", 6),
+    "7a456a10": ("0.16.0", 6),
 }
 """The version and the file format of each release, the oldest first."""
 

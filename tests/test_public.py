@@ -28,16 +28,18 @@ def cited(files) -> list[str]:
 
 
 LOOK_UP = """
-import pkgutil, sys
+import inspect, pkgutil, sys
 import bagua_jax
 
 def look_up(name):
-    if "._" in name or name.endswith("State"):  # a function hides its module's name
+    if "._" in name:
         return pkgutil.resolve_name(name)
     thing = bagua_jax
     for part in name.split(".")[1:]:
         if getattr(thing, "__name__", "").endswith(".notebooks"):  # they would run
             return
+        if inspect.isfunction(thing):  # it hides the module of its name
+            return pkgutil.resolve_name(name)
         if part not in getattr(thing, "__annotations__", ()):  # a field of a class
             thing = getattr(thing, part)
 

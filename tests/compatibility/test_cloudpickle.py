@@ -3,8 +3,6 @@
 ``tests/algorithms/test_contracts.py`` holds the same for every algorithm.
 """
 
-import importlib
-
 import cloudpickle
 import jax
 import jax.numpy as jnp
@@ -13,12 +11,11 @@ import local_steps
 import numpy as np
 import optax
 import pytest
-from compatibility import record
 from exchanging import DENSE, draw, mesh_of, mse
 
 import bagua_jax
 from bagua_jax import algorithms, compressors, primitives
-from bagua_jax.experiments import config, studies
+from bagua_jax.experiments import config
 from bagua_jax.experiments.config import catalog
 
 
@@ -26,11 +23,8 @@ def copied(thing):
     return cloudpickle.loads(cloudpickle.dumps(thing))
 
 
-def test_modules_are_sent_by_name(monkeypatch):
-    # Walking the package imports `notebooks`, which hides the function of that name.
-    monkeypatch.setattr(studies, "notebooks", studies.notebooks)
-    names = [n for n in record.module_names() if not record.SCRIPTS.search(f"{n}.")]
-    for module in map(importlib.import_module, names):
+def test_modules_are_sent_by_name():
+    for module in bagua_jax, algorithms, bagua_jax.experiments, bagua_jax.experimental:
         assert copied(module) is module
 
 

@@ -51,9 +51,10 @@ def data_parallel(
             default all arrays are batches of the same length; numbers and keys are
             equal on all workers.
         donate: whether a step may overwrite the state that it gets.
-        out: how scalar outputs are combined over the workers: ``"mean"``, the default,
-            or ``"sum"``, for counts. Pass one string for all outputs after the state,
-            or a tuple with a string or a tree of strings (a prefix) per output.
+        out: how scalar outputs are combined over the workers: ``"mean"``, or
+            ``"sum"``, for counts. By default they are averaged, and a sum over rows is
+            refused. Pass one string for all outputs after the state, or a
+            tuple with a string or a tree of strings (a prefix) per output.
 
     Returns:
         A decorator of ``step(state, *inputs)``, which returns the new state, or a tuple
@@ -66,13 +67,13 @@ def data_parallel(
 
     Raises:
         ValueError: if the axis is not in the mesh; when the step is called, in the same
-            cases as ``Workers.loop``.
+            cases as ``Workers.loop``; if the step trains and communicates nothing; if
+            a loss is divided by a worker's own count, without ``weight``; or if it
+            returns a sum over rows, without ``out``.
 
     Warns:
-        UserWarning: in the first call, if the step communicates nothing, because a
-            transform is missing in the chain; if all workers compute the same gradient,
-            or draw the same noise for different rows; if a loss is divided by a
-            worker's own count; or if a sum is averaged and ``out`` is not passed.
+        UserWarning: in the first call, if all workers compute the same gradient, or
+            draw the same noise for different rows.
 
     Communication:
         That of the step, and an all-reduce for each scalar that it returns.

@@ -10,6 +10,8 @@ import numpy as np
 import optax
 
 from bagua_jax import primitives
+from bagua_jax._internal import replication
+from bagua_jax._internal.jaxprs import scattered
 from bagua_jax._internal.system import extras
 from bagua_jax.compressors import Compressor, numerics
 from bagua_jax.primitives import AxisName
@@ -104,7 +106,8 @@ def value_and_grad(
             of compressors, ``None`` keeps a weight exact, such as a router.
         loss_scale: the factor by which ``fun`` multiplies the loss or its gradient, if
             that changes between steps. An algorithm with state then sees and remembers
-            unscaled gradients. The returned gradients stay scaled.
+            unscaled gradients. The returned gradients stay scaled. Pass 1 if such a
+            factor is a part of the loss, and the step does not divide by it.
         allow_int: as in ``jax.value_and_grad``: arrays of integers get gradients of the
             dtype ``float0``. Without it, with workers, their gradients are ``None``.
 
@@ -120,16 +123,18 @@ def value_and_grad(
         NameError: when called, if the axis is not mapped there.
         ValueError: when called, if ``exchange`` lets the workers' models differ (use
             :func:`bagua_jax.local_training`), is an optimizer, or lacks its state; if
-            the workers cannot divide the batch; if ``weight`` does not return a scalar;
-            or if, with an axis name, an argument to differentiate holds a ``flax.nnx``
-            module: use :func:`nnx_value_and_grad`.
+            the workers cannot divide the batch; if an algorithm with state lacks the
+            ``loss_scale`` of a scaled loss; or if ``weight`` does not return a scalar.
+            With an axis name, also if the loss gathers sharded parameters over it, or
+            if an argument to differentiate holds a ``flax.nnx`` module: use
+            :func:`nnx_value_and_grad`.
 
     Warns:
         UserWarning: if XLA has to sum a gradient without compression; if 8 bits would
-            send more than 0.35 of the plain step's bytes between the workers; if an
-            algorithm with state seems to lack ``loss_scale``; and if the batch, the
-            parameters or the state are arguments of the step, and are not sharded as
-            the exchange assumed. :func:`bagua_jax.audit` counts what a step sends.
+            send more than 0.35 of the plain step's bytes between the workers; and if
+            the batch, the parameters or the state are arguments of the step, and are
+            not sharded as the exchange assumed. :func:`bagua_jax.audit` counts what a
+            step sends.
 
     Communication:
         That of ``exchange``. A compressor sends one all-to-all of codes per layer or
@@ -234,10 +239,11 @@ def value_and_grad(
 
         grad_fn = jax.value_and_grad(loss_fn, argnums, True, allow_int=allow_int)
         (loss, aux), grads = grad_fn(*own, **kwargs)
+        _refuse_shards(grads, axis_name, caller)
         if share is not None:
             grads = jax.tree.map(lambda g: _drop_not_finite(g, share), grads)
         sample_weights.note(grads, total)
-        loss = mistakes.mark_loss(loss)
+        loss = mistakes.mark_loss(loss, is_weighted=weight is not None)
         return ((loss, aux) if has_aux else loss), grads
 
     return wrapped
@@ -402,6 +408,19 @@ def nnx_value_and_grad(
         return ((loss, aux) if has_aux else loss), grads.get(0, grads)
 
     return wrapped
+
+
+def _refuse_shards(grads: Any, axis_name: AxisName, caller: str) -> None:
+    """Raise if the loss gathers its parameters over all axes of the workers."""
+    for path, axes in scattered.axes_by_leaf(grads):
+        if axes >= set(replication.axis_names(axis_name)):
+            raise ValueError(
+                f"{caller}: the loss gathers the parameter{path} over {axis_name!r}, "
+                "so its gradient is a shard of the workers' sum, and an algorithm "
+                "would mix different shards. Write the step with jit and shardings, "
+                "and pass bagua_jax.value_and_grad(loss_fn, workers, exchange=codec, "
+                "shardings=...). Without an algorithm, use jax.value_and_grad."
+            )
 
 
 def _weight_of(weight: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:

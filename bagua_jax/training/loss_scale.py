@@ -12,7 +12,6 @@ from bagua_jax import branches
 from bagua_jax._internal import checks
 from bagua_jax._internal.extra_args import GradientFn, wrapped
 from bagua_jax._internal.replication import AxisName
-from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds import rounding
 from bagua_jax.training import guards
 
@@ -98,8 +97,7 @@ def dynamic_loss_scale(
             skipped, one for each time that the initial scale is halved.
         scaled_gradient_fn: whether the ``gradient_fn`` and ``full_gradient_fn`` that
             you pass to ``update`` return gradients of the scaled loss, which are then
-            divided. If it is not set and ``tx`` calls one, a warning asks for it, and
-            ``gradient_fn(params)`` is computed and compared with g.
+            divided. It is required if ``tx`` calls one.
 
     Returns:
         The transform, with a :class:`LossScaleState`. ``tx`` gets gradients in float32
@@ -111,7 +109,8 @@ def dynamic_loss_scale(
 
     Raises:
         ValueError: if initial is not a power of two in [2^-126, 2^126], growth_interval
-            is not an integer >= 1, or max_consecutive is not an integer >= 0.
+            is not an integer >= 1, or max_consecutive is not an integer >= 0. In
+            ``update``, if ``scaled_gradient_fn`` is needed and not set.
         NameError: in ``update``, if the axis is not mapped.
 
     Example:
@@ -165,14 +164,14 @@ def dynamic_loss_scale(
 
         def unscaled(gradient_fn: GradientFn) -> GradientFn:
             def call(x):
-                is_scaled = scaled_gradient_fn
-                if is_scaled is None:
-                    is_scaled = _is_scaled(
-                        extra_args.get("gradient_fn"), params, updates, state.scale
+                if scaled_gradient_fn is None:
+                    raise ValueError(
+                        "dynamic_loss_scale: its transform asks for a second gradient. "
+                        "Pass scaled_gradient_fn=True if gradient_fn returns gradients "
+                        "of the scaled loss, and False if it divides them by the scale."
                     )
-                return jax.tree.map(
-                    lambda g: jnp.where(is_scaled, unscale(g), g), gradient_fn(x)
-                )
+                grads = gradient_fn(x)
+                return jax.tree.map(unscale, grads) if scaled_gradient_fn else grads
 
             return call
 
@@ -193,32 +192,6 @@ def dynamic_loss_scale(
         )
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
-
-
-def _is_scaled(
-    gradient_fn: GradientFn | None,
-    params: optax.Params | None,
-    grads: optax.Updates,
-    scale: jax.Array,
-) -> jax.Array | bool:
-    """Return whether ``gradient_fn(params)`` is ``grads``, and not ``grads / scale``.
-
-    Programs for version 0.6.0 pass the second kind, and those for 0.7.0 the first.
-    """
-    warn(
-        "dynamic_loss_scale: pass scaled_gradient_fn=True if gradient_fn returns "
-        "gradients of the scaled loss, and False if it divides them by the scale. "
-        "Until then one more gradient is computed to tell; where that is zero, or "
-        "there are no params, gradient_fn counts as scaled."
-    )
-    if gradient_fn is None or params is None:
-        return True
-
-    def log_size(tree):
-        return jnp.log(optax.tree.norm(optax.tree.cast(tree, jnp.float32), ord=1))
-
-    shortfall = log_size(grads) - log_size(gradient_fn(params))
-    return ~(jnp.abs(shortfall - jnp.log(scale)) < jnp.abs(shortfall))
 
 
 def _is_power_of_two(value: Any) -> bool:

@@ -21,7 +21,7 @@ from bagua_jax.theory._proofs import program
 from bagua_jax.training._exchange import interpreter, linearity, sums, weights
 from bagua_jax.training._local.analysis import marks, uses
 from bagua_jax.training._local.checks import shard_rows
-from bagua_jax.training._per_worker import mistakes
+from bagua_jax.training._per_worker import reductions
 
 CLASSIFIED = set().union(*(x for x in vars(kinds).values() if type(x) is frozenset))
 # An analysis has a rule for the single primitive, or treats it as unknown.
@@ -164,10 +164,13 @@ def the_global_batch_size_is_noticed(same):
 
 
 def a_sum_is_found(same):
-    jaxpr = jax.make_jaxpr(lambda x: same(x.sum()))(X).jaxpr
-    assert (
-        mistakes._find_producer(jaxpr, *jaxpr.outvars)[2].primitive.name == "reduce_sum"
+    mesh = jax.sharding.AbstractMesh((2,), ("data",), (jax.sharding.AxisType.Auto,))
+    total = lambda x: same(x.sum())[None]  # noqa: E731
+    step = jax.shard_map(
+        total, mesh=mesh, in_specs=jax.P("data"), out_specs=jax.P("data")
     )
+    jaxpr = jax.make_jaxpr(step)(jnp.ones(6)).jaxpr
+    assert reductions.find(jaxpr, ["data"], [3], 0).sums == [True]
 
 
 def a_gradient_stays_linear(same):

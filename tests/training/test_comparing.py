@@ -55,7 +55,7 @@ def steps(loss_fn):
         return step
 
     plain = jax.jit(make(jax.value_and_grad, optax.sgd(0.1)))
-    one = make(lambda f: bagua_jax.value_and_grad(f, "data"), exact)
+    one = make(lambda f: bagua_jax.value_and_grad(f, "data", weight=1), exact)
     spread = bagua_jax.spread(exact, workers)
     two = make(lambda f: bagua_jax.value_and_grad(f, workers), spread)
     batch = jax.random.normal(KEY, (16, 6)) + jnp.arange(6.0)[None]
@@ -76,9 +76,9 @@ def test_compare_names_the_reason_for_a_difference(name):
     with warnings.catch_warnings(record=True) as found:
         warnings.simplefilter("always")
         assert reason in bagua_jax.compare(plain, one_worker, start, batch)
-    warned = {"masked": "its own count", "noise": "same random numbers"}
-    assert len(found) == (name in warned)
-    assert all(warned[name] in str(w.message) for w in found)
+    assert ["same random" in str(w.message) for w in found] == [True] * (
+        name == "noise"
+    )
     assert bagua_jax.compare(plain, two_lines, start, batch).startswith("equal")
 
 

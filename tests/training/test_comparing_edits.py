@@ -274,7 +274,6 @@ WRONG = {
     "pmap, none, adam, statistics": APART,
     "pmap, none, warm-up": f"{APART}.* step 2",
     "pmap, none, micro-steps": f"{APART}.* step 3",
-    "data_parallel, none": APART,
     "data_parallel, models, sums": "4 times",
     "data_parallel, gradients, whole batch": "the same gradient",
     "data_parallel, gradients, whole batch, dropout": "gets the whole batch",
@@ -300,7 +299,7 @@ WRONG = {
     "pmap, gradients, pmean stays",
     "pmap, chain, psum",
     "pmap, chain, stale, adam",
-    "data_parallel, none",
+    "pmap, none",
     "data_parallel, gradients, whole batch, dropout",
     "shard_map, bytegrad, JAX sums, mean in loss",
     "local, -, global size, dropout, statistics, adam",
@@ -443,7 +442,8 @@ def test_shards_that_are_gathered_by_hand_are_named_as_the_cause():
         outputs = P(None, "data"), P()
         return jax.jit(jax.shard_map(step, mesh=mesh_of(), out_specs=outputs, **specs))
 
-    new = make(lambda grad: EXACT.update(grad, EXACT.init(grad))[0])
+    # In a function of its own, the algorithm cannot see where the gradient is from.
+    new = make(jax.jit(lambda grad: EXACT.update(grad, EXACT.init(grad))[0]))
     said = compare(make(lambda grad: grad), new, PARAMS[0], sharded(ROWS))
     assert re.match("different: .* averages different shards", said), said
 

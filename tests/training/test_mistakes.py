@@ -1,5 +1,6 @@
-"""Test the warnings about per-worker steps that would silently train incorrectly."""
+"""Test the checks of per-worker steps that would silently train incorrectly."""
 
+import contextlib
 import warnings
 
 import jax
@@ -92,16 +93,150 @@ def masked(p, x, mask):
     return jnp.sum((p - x) ** 2 / 2 * mask) / jnp.sum(mask)
 
 
-def test_dividing_by_a_per_worker_sample_count_warns(devices):
+def test_a_mean_over_own_samples_needs_weights(devices):
     x, mask = jnp.arange(8.0), jnp.array([1.0, 0, 1, 1, 1, 1, 1, 1])
-    _, found = train(masked, x, mask)
-    assert len(found) == 1 and "weight=count" in found[0]
     value, found = train(masked, x, mask, take={"weight": lambda p, x, m: m.sum()})
     assert found == []
     np.testing.assert_allclose(value, 27 / 7, rtol=1e-6)
-    # Dividing by a constant does not warn.
-    _, found = train(lambda p, x: jnp.mean((p - x) ** 2), x)
-    assert found == []
+    assert train(masked, x, mask, take={"weight": 1}) == (13.5 / 4, [])
+
+
+def lower(loss_fn, metric=lambda e, m, g: 0.0, then=lambda g, m: g, rows=2):
+    """Trace a step twice. The loss gets the errors and the mask, both [rows, 6]."""
+    mesh = jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])
+
+    @bagua_jax.data_parallel(mesh, axis="data")
+    def step(w, x, mask):
+        errors = lambda w: (x @ w - 1) ** 2  # noqa: E731
+        grads = bagua_jax.grad(lambda w: loss_fn(errors(w), mask), "data")(w)
+        new = w + EXACT.update(then(grads, mask), EXACT.init(w))[0]
+        return new, metric(errors(w), mask, grads)
+
+    arguments = jnp.ones((6, 6)), *jnp.ones((2, 4 * rows, 6))
+    with contextlib.suppress(ValueError):
+        step.lower(*arguments)
+    return step.lower(*arguments)
+
+
+def psum(x):
+    return jax.lax.psum(x, "data")
+
+
+def in_chunks(e, m):
+    add = lambda s, x: ((s[0] + x[0].sum(), s[1] + x[1].sum()), None)  # noqa: E731
+    total, count = jax.lax.scan(add, (0 * e[0, 0], 0 * m[0, 0]), ((e * m).T, m.T))[0]
+    return total / count
+
+
+OWN_MEANS = {
+    "plain": lambda e, m: (e * m).sum() / m.sum(),
+    "guarded": lambda e, m: (e * m).sum() / jnp.maximum((m > 0).sum(), 1),
+    "eps": lambda e, m: (e * m).mean() / (m.mean() + 1e-8),
+    "where": lambda e, m: jnp.mean(e, where=m > 0),
+    "average": lambda e, m: jnp.average(e, weights=m),
+    "inverse": lambda e, m: (e * m).sum() * (1 / m.sum()),
+    "weights first": lambda e, m: (e * (m / m.sum())).sum(),
+    "one term": lambda e, m: 8 * ((e * m).sum() / m.sum() + 0.1 * e.mean()),
+    "pmean": lambda e, m: jax.lax.pmean((e * m).sum() / m.sum(), "data"),
+    "chunks": in_chunks,
+}
+OTHER_LOSSES = {
+    "mean": lambda e, m: (e * m).mean(),
+    "by sequence": lambda e, m: ((e * m).sum(1) / m.sum(1)).mean(),
+    "mapped": lambda e, m: jax.lax.map(lambda x: OWN_MEANS["plain"](*x), (e, m)).mean(),
+    "global count": lambda e, m: psum((e * m).sum()) / psum(m.sum()),
+    "by hand": lambda e, m: psum((e * m).sum() / m.sum() * m.sum()) / psum(m.sum()),
+    "fixed count": lambda e, m: e.sum() / jnp.ones_like(m).sum(),
+    "whitened": lambda e, m: (e * (m - m.mean()) / m.std()).mean(),
+    "dice": lambda e, m: 1 - 2 * (e * m).sum() / (e.sum() + m.sum()),
+    "statistic": lambda e, m: jnp.tanh(e - (e * m).sum() / m.sum()).mean(),
+}
+
+
+@pytest.mark.parametrize("name", OWN_MEANS)
+def test_a_division_by_a_workers_own_count_is_refused(devices, name):
+    with pytest.raises(ValueError, match="its own count.* weight=count"):
+        lower(OWN_MEANS[name])
+
+
+@pytest.mark.parametrize("rows", [1, 2])
+@pytest.mark.parametrize("name", OTHER_LOSSES)
+def test_other_divisions_are_accepted(devices, name, rows):
+    accuracy = lambda e, m, g: ((e < 1) * m).sum() / m.sum()  # noqa: E731
+    assert lower(OTHER_LOSSES[name], accuracy, rows=rows)
+
+
+def test_gradients_that_are_weighted_by_hand_are_accepted(devices):
+    weighted = lambda g, m: g * (4 * m.sum() / psum(m.sum()))  # noqa: E731
+    assert lower(OWN_MEANS["plain"], then=weighted)
+
+
+SUMS = {
+    "tokens": lambda e, m, g: m.sum(),
+    "cast": lambda e, m, g: (m > 0).sum().astype(float),
+    "two steps": lambda e, m, g: -(e * m).sum(1).sum(),
+    "half": lambda e, m, g: 0.5 * e.sum() + m.sum(),
+}
+NO_SUMS = {
+    "mean of sums": lambda e, m, g: e.sum(1).mean(),
+    "sum of means": lambda e, m, g: e.mean(0).sum(),
+    "divided first": lambda e, m, g: (e / e.size).sum(),
+    "multiplied": lambda e, m, g: e.sum() * (1 / len(e)),
+    "weighted": lambda e, m, g: (e * (m / m.sum())).sum(),
+    "gradient": lambda e, m, g: (g**2).sum(),
+    "summed by hand": lambda e, m, g: psum(m.sum()),
+}
+
+
+@pytest.mark.parametrize("name", SUMS | NO_SUMS)
+def test_only_a_sum_over_rows_needs_out(devices, name):
+    refusal = pytest.raises(ValueError, match="is a sum over a worker's rows")
+    with refusal if name in SUMS else contextlib.nullcontext():
+        assert lower(OTHER_LOSSES["mean"], (SUMS | NO_SUMS)[name], rows=3)
+
+
+def gather(x, axis="data"):
+    return jax.lax.all_gather(x, axis, tiled=True)
+
+
+def in_layers(w, x):
+    layer = jax.checkpoint(lambda h, w: (jnp.tanh(h @ gather(w.astype("f2"))), None))
+    return jax.lax.scan(layer, x, jnp.stack([w, w]))[0].mean()
+
+
+def trace_on_shards(loss_fn, take, tx, spec, check_vma=True):
+    mesh = jax.make_mesh((2, 2), ("data", "fsdp"), (jax.sharding.AxisType.Auto,) * 2)
+    specs = {"in_specs": (spec, P(("data", "fsdp"))), "out_specs": P(("data", "fsdp"))}
+
+    @jax.shard_map(mesh=mesh, check_vma=check_vma, **specs)
+    def step(w, x):
+        return tx.update(take(loss_fn)(w, x), tx.init(w), w)[0]
+
+    return jax.eval_shape(step, jnp.ones((8, 8)), jnp.ones((8, 8)))
+
+
+@pytest.mark.parametrize("check_vma", [True, False])
+@pytest.mark.parametrize(
+    ("take", "tx"),
+    [
+        (lambda f: bagua_jax.grad(f, "data"), bagua_jax.accumulate(EXACT, 2)),
+        (lambda f: jax.jit(jax.grad(f)), EXACT),
+        (jax.grad, optax.chain(optax.adam(0.1), decentralized(axis_name="data"))),
+    ],
+    ids=["ours", "jitted", "models"],
+)
+def test_weights_that_are_gathered_by_hand_are_refused(devices, take, tx, check_vma):
+    for loss_fn in lambda w, x: (x @ gather(w)).mean(), in_layers:
+        with pytest.raises(ValueError, match="would mix different shards"):
+            trace_on_shards(loss_fn, take, tx, P("data"), check_vma)
+
+
+def test_gathered_activations_and_shards_of_another_axis_are_accepted(devices):
+    take = lambda f: bagua_jax.grad(f, ("data", "fsdp"))  # noqa: E731
+    contrastive = lambda w, x: jnp.sin(x @ w @ gather(x @ w + w[:1]).T).mean()  # noqa: E731
+    hybrid = lambda w, x: (x @ gather(w, "fsdp")).mean()  # noqa: E731
+    assert trace_on_shards(contrastive, take, EXACT, P()).shape == (32, 8)
+    assert trace_on_shards(hybrid, take, EXACT, P("fsdp")).shape == (16, 8)
 
 
 def test_in_specs_with_the_data_axis_split_the_batch_rows(devices):
@@ -149,7 +284,7 @@ def test_the_error_for_summing_gradients_in_a_scan_names_the_right_initial_carry
     assert run(own) == 15
 
 
-def test_a_summed_metric_warns_unless_it_is_declared_as_a_sum(devices):
+def test_a_summed_metric_is_refused_unless_it_is_declared_as_a_sum(devices):
     mesh = jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])
 
     def run(**options):
@@ -164,8 +299,9 @@ def test_a_summed_metric_warns_unless_it_is_declared_as_a_sum(devices):
         out = step(jnp.zeros(()), jnp.arange(8.0))[1]
         return {name: value.tolist() for name, value in out.items()}
 
-    with pytest.warns(UserWarning, match=r"output \[1\]\['sum'\] is a sum .*out='sum'"):
-        assert run() == {"mean": 3.5, "sum": 7, "hits": [0, 0, 0, 2]}
+    with pytest.raises(ValueError, match=r"output \[1\]\['sum'\] is a sum .*out='sum'"):
+        run()
+    assert run(out="mean") == {"mean": 3.5, "sum": 7, "hits": [0, 0, 0, 2]}
     out = ({"mean": "mean", "sum": "sum", "hits": "sum"},)
     assert run(out=out) == {"mean": 3.5, "sum": 28, "hits": 2}
     with pytest.raises(ValueError, match="out must be 'mean' or 'sum', .* got 'max'"):
@@ -213,8 +349,8 @@ def test_models_mean_averages_the_replicas_that_pmap_returns(devices):
     assert float(bagua_jax.Models.of(models).mean()) == 3.5 != float(models[0])
 
 
-def test_a_per_worker_state_among_the_inputs_warns(devices):
-    """An optimizer state that is passed as an input warns if it has a residual.
+def test_a_per_worker_state_among_the_inputs_is_refused(devices):
+    """An optimizer state that is passed as an input is refused if it has a residual.
 
     Such a state would be returned like a batch and would not fit the second step.
     """
@@ -233,6 +369,6 @@ def test_a_per_worker_state_among_the_inputs_warns(devices):
         params = jnp.zeros(3)
         return step(params, tx.init(params), jnp.ones((16, 3)))
 
-    with pytest.warns(UserWarning, match=r"argument 1 comes back .*step\(\(params"):
+    with pytest.raises(ValueError, match=r"argument 1 comes back .*step\(\(params"):
         run(bytegrad(axis_name="data", error_feedback="both"))
     assert float(run(gradient_allreduce(axis_name="data"))[2]) == 1

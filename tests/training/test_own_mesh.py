@@ -273,11 +273,16 @@ def test_a_data_parallel_step_accepts_keyword_and_static_arguments(devices):
     assert float(step(state, x, y)[1]) == 3
 
 
-def test_a_step_that_exchanges_nothing_warns(devices):
+def test_a_step_that_exchanges_nothing_is_refused(devices):
     """Without an exchange, four separate models each train on a quarter of the data."""
     step, state = regression(optax.sgd(0.1))
-    with pytest.warns(UserWarning, match="communicates nothing.* leaf .* Chain a tran"):
-        state, _ = step(state, jnp.ones((8, 3)), jnp.arange(8.0))
+    batch = jnp.ones((8, 3)), jnp.arange(8.0)
+    with pytest.raises(ValueError, match="communicates nothing.* leaf .* Chain a tran"):
+        step(state, *batch)
+    init = lambda state: bagua_jax.worker_local(state, "data")  # noqa: E731
+    apart = bagua_jax.data_parallel(step.workers.mesh, axis="data", init=init)
+    step = apart(step.__wrapped__)
+    state, _ = step(step.init(state), *batch)
     assert state[0].shape == (4, 3)
 
 

@@ -84,8 +84,8 @@ def test_a_second_gradient_is_divided_by_the_loss_scale_once(scale, is_scaled):
         return updates(tx, scale, 1.0 if is_scaled else scale)["b"]
 
     np.testing.assert_array_equal(update(scaled_gradient_fn=is_scaled), 13)
-    with pytest.warns(UserWarning, match="pass scaled_gradient_fn"):
-        np.testing.assert_array_equal(update(), 13)
+    with pytest.raises(ValueError, match="Pass scaled_gradient_fn"):
+        update()
 
 
 def test_a_step_on_weights_gets_both_functions():

@@ -501,8 +501,9 @@ def test_accumulate_warns_if_an_inner_jit_hides_the_micro_batch_weight():
     np.testing.assert_allclose(found, expected, atol=1e-5)
     with pytest.raises(ValueError, match="^accumulate: weight must be equal on all"):
         run(lambda length: length)
-    with pytest.warns(UserWarning, match="^accumulate: .*computed with weight="):
+    with pytest.raises(ValueError, match="^accumulate: .*computed with weight="):
         run(lambda length: None)
+    assert np.isfinite(run(lambda length: 1)).all()
 
 
 def test_older_accumulate_states_finish_their_cycle_unweighted():

@@ -12,6 +12,7 @@ from bagua_jax._internal import extra_args, replication, warning, wasted
 from bagua_jax._internal.in_optax import effects, purity, taking_back
 from bagua_jax._internal.in_optax.effects import Stretch
 from bagua_jax._internal.in_optax.frames import callers
+from bagua_jax._internal.jaxprs import scattered
 
 _CHAINS = ("optax:chain", "optax:named_chain")
 _CONDITIONS = ("optax:conditionally_transform", "optax:conditionally_mask")
@@ -135,6 +136,7 @@ def _is_judged() -> bool:
 def _faults(algorithm: Algorithm, updates: Any) -> Iterator[str]:
     if _is_judged():
         before, after = _neighbours(updates)
+        yield from _of_shards(algorithm, updates)
         yield from _in_wrappers(algorithm)
         yield from _in_chains(algorithm, before, after)
         yield from _undone(algorithm, before)
@@ -171,6 +173,20 @@ def _sides(scope: Mapping[str, Any], leaves: Any) -> tuple[Stretch, Stretch] | N
 
     at = len(scope["new_state"])
     return stretch(parts[:at]), stretch(parts[at + 1 :])
+
+
+def _of_shards(algorithm: Algorithm, updates: Any) -> Iterator[str]:
+    """Name a gradient of which each worker has another part."""
+    own = set(replication.axis_names(algorithm.axis_name))
+    for path, axes in scattered.axes_by_leaf(updates):
+        for axis in sorted(axes & own):
+            yield (
+                f"updates{path} is a shard of a sum over {axis!r}, as if the loss "
+                "gathers sharded weights, so the algorithm would mix different shards. "
+                "Write the step with jit and shardings, and pass "
+                "bagua_jax.value_and_grad(loss_fn, workers, exchange=codec, "
+                "shardings=...). Or give the algorithm an axis that shards no weight."
+            )
 
 
 def _in_chains(

@@ -314,7 +314,7 @@ def _check_ranges(exchange: Any, params: Any, caller: str) -> None:
 
 
 def _check_scale(traced: gradient.Traced, caller: str) -> None:
-    """Warn if all gradients are multiplied by a number that may change."""
+    """Refuse gradients that are all multiplied by a number that may change."""
     closed = traced.closed
     pairs = zip(closed.consts, closed.jaxpr.constvars, strict=True)
     scalars = [
@@ -323,7 +323,7 @@ def _check_scale(traced: gradient.Traced, caller: str) -> None:
         if isinstance(x, Tracer | jax.Ref) and is_inexact(var) and not var.aval.shape
     ]
     if scalars and linearity.has_factor(closed, scalars, len(traced.params)):
-        warning.warn(
+        raise ValueError(
             f"{caller}: all gradients are multiplied by a number that the step gets, "
             "as by a dynamic loss scale, and the exchange keeps state in the units of "
             "the gradients. That state is wrong after each change of the scale. Pass "

@@ -1,7 +1,7 @@
-"""Warnings about per-worker steps that run, but do not train as intended.
+"""Find the mistakes of per-worker steps that would run, but not train as intended.
 
 A loss that was written for a global batch may mean something else on a part of it.
-:func:`mark_loss` marks the loss of a step, and :func:`find` looks at the operations
+:func:`mark_loss` marks the loss of a step, and :func:`check` looks at the operations
 that compute it.
 """
 
@@ -17,10 +17,10 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import jaxprs, replication, warning
 from bagua_jax._internal.jaxprs import forms, kinds
+from bagua_jax.training._per_worker import reductions
 from bagua_jax.training._per_worker.specs import batch_axis, leaf_names, spec_leaves
 
-_LOSS_MARK = "bagua_jax.loss"
-_PASS_THROUGH = kinds.RESHAPES | {"neg"}
+_LOSS_MARKS = reductions.LOSS, reductions.WEIGHTED_LOSS
 
 _GLOBAL_FIX = (
     "or keep the loss of the global batch under your own jax.jit, with "
@@ -28,7 +28,7 @@ _GLOBAL_FIX = (
 )
 
 
-def warn(
+def check(
     workers: Any,
     args: tuple,
     flat_specs: list,
@@ -37,7 +37,7 @@ def warn(
     caller: str,
     out: Any,
 ) -> None:
-    """Warn about the mistakes in a step on global batches.
+    """Refuse a step on global batches that gives wrong numbers; warn of a wasteful one.
 
     Args:
         workers: the workers that run the step.
@@ -45,49 +45,69 @@ def warn(
         flat_specs: specs of their leaves.
         traced: the step, as :func:`.mapping.trace` returns it.
         promoted: state leaves that start equal on all workers and differ after a step.
-        caller: named in the warnings.
+        caller: named in the messages.
         out: the argument ``out`` of :func:`bagua_jax.data_parallel`.
     """
     if promoted and not jaxprs.exchanges(traced.jaxpr, workers.axes):
-        warning.warn(
-            f"{caller}: the step communicates nothing, so each worker trains on its "
-            f"own part of the batch, and state leaf {promoted[0]} differs between "
-            "workers. Chain a transform before the optimizer, such as "
-            f"bagua_jax.algorithms.gradient_allreduce(axis_name={workers.axis_name!r})."
-        )
-    rows = {
-        np.shape(x)[axis] // workers.num_workers
+        _require_no_training(workers, traced.jaxpr, promoted[0], caller)
+    rows = [
+        None if axis is None else np.shape(x)[axis] // workers.num_workers
         for x, spec in zip(jax.tree.leaves(args), flat_specs, strict=True)
-        if (axis := batch_axis(workers, spec)) is not None
-    }
-    for mistake in find(traced.jaxpr, workers.axes, rows):
-        warning.warn(f"{caller}: {mistake}")
-    is_state = jax.tree.structure(args[0]) == jax.tree.structure(traced.types)
-    if caller != "data_parallel" or is_state:
-        return
-    if out is None:
-        first = len(jax.tree.leaves(args[0]))
-        flags = sums(traced.jaxpr, workers.axes)
-        for name, is_sum in [*zip(leaf_names(traced.specs), flags, strict=True)][
-            first:
-        ]:
-            if is_sum:
-                warning.warn(
-                    f"data_parallel: output {name} is a sum over a worker's rows, and "
-                    "is averaged over the workers, as numbers are by default. Pass "
-                    "out='sum' to sum it over the workers, or a tuple with 'mean' or "
-                    "'sum' for each output after the state. If it is the loss, return "
-                    "a mean over rows: the gradient is that of the workers' mean. "
-                    "bagua_jax.value_and_grad(loss_fn, workers, exchange=...), under "
-                    "your own jax.jit, accepts any loss."
-                )
-    for k in _returned_inputs(args, traced):
-        warning.warn(
-            f"data_parallel: argument {k} comes back from the step with different "
-            "values on each worker, so it belongs to the state, the first argument: "
-            "step((params, opt_state), batch). Or keep the step's arguments and "
-            "jax.jit, and use bagua_jax.value_and_grad(loss_fn, workers, exchange=...)."
+        for axis in [batch_axis(workers, spec)]
+    ]
+    state_leaves = len(jax.tree.leaves(args[0]))
+    found = reductions.find(traced.jaxpr, workers.axes, rows, state_leaves)
+    if found.divides_by_own_count:
+        raise ValueError(
+            f"{caller}: each worker divides its loss by its own count, such as the "
+            "number of its tokens, so the mean over the workers is not the mean over "
+            "the batch. Pass value_and_grad(..., weight=count), a function of the "
+            "arguments of the loss, or weight=1 if all workers should count the same; "
+            + _GLOBAL_FIX
         )
+    is_state = jax.tree.structure(args[0]) == jax.tree.structure(traced.types)
+    if caller == "data_parallel" and not is_state:
+        if out is None:
+            _require_no_sum(traced, found.sums, state_leaves)
+        for k in _returned_inputs(args, traced):
+            raise ValueError(
+                f"data_parallel: argument {k} comes back from the step with different "
+                "values on each worker, so it belongs to the state, the first "
+                "argument: step((params, opt_state), batch). If that result is no "
+                f"state, return its leaves as a list; {_GLOBAL_FIX}"
+            )
+    for doubt in _doubts(traced.jaxpr, workers.axes, {x for x in rows if x}):
+        warning.warn(f"{caller}: {doubt}")
+
+
+def _require_no_training(workers: Any, jaxpr: Any, leaf: str, caller: str) -> None:
+    """Refuse a step without communication, unless it only gathers metrics."""
+    if has_marked_loss(jaxpr):
+        axis = workers.axis_name
+        raise ValueError(
+            f"{caller}: the step communicates nothing, so each worker trains on its "
+            f"own part of the batch, and state leaf {leaf} differs between workers. "
+            "Chain a transform before the optimizer, such as "
+            f"bagua_jax.algorithms.gradient_allreduce(axis_name={axis!r}). To train "
+            "separate models on purpose, let init return "
+            f"bagua_jax.worker_local(state, {axis!r})."
+        )
+
+
+def _require_no_sum(traced: Any, sums: Sequence[bool], state_leaves: int) -> None:
+    outputs = zip(
+        leaf_names(traced.specs), jax.tree.leaves(traced.types), sums, strict=True
+    )
+    for name, x, is_sum in [*outputs][state_leaves:]:
+        if is_sum and not x.ndim and jnp.issubdtype(x.dtype, jnp.inexact):
+            raise ValueError(
+                f"data_parallel: output {name} is a sum over a worker's rows, and "
+                "numbers are averaged over the workers by default. Pass out='sum' to "
+                "sum it over the workers, out='mean' to average it, or a tuple with "
+                "one of them for each output after the state. If it is the loss, "
+                "return a mean over rows, because the gradient is that of the workers' "
+                f"mean; {_GLOBAL_FIX}"
+            )
 
 
 def _returned_inputs(args: tuple, traced: Any) -> list[int]:
@@ -110,34 +130,33 @@ def _returned_inputs(args: tuple, traced: Any) -> list[int]:
     ]
 
 
-def mark_loss(loss: jax.Array) -> jax.Array:
-    """Mark a loss for :func:`find`; the compiled program stays the same."""
-    return checkpoint_name(loss, _LOSS_MARK)
+def mark_loss(loss: jax.Array, is_weighted: bool) -> jax.Array:
+    """Mark a loss for :func:`check`; the compiled program stays the same."""
+    label = reductions.WEIGHTED_LOSS if is_weighted else reductions.LOSS
+    return checkpoint_name(loss, label)
 
 
 def has_marked_loss(jaxpr: Any) -> bool:
     """Return whether a step takes a gradient with :func:`bagua_jax.value_and_grad`."""
-    return any(forms.label(eqn) == _LOSS_MARK for eqn in forms.all_equations(jaxpr))
+    return any(forms.label(eqn) in _LOSS_MARKS for eqn in forms.all_equations(jaxpr))
 
 
-def find(jaxpr: Any, axes: Sequence[str], rows: set[int]) -> list[str]:
-    """List the mistakes in a step, each with its fix.
+def _doubts(jaxpr: Any, axes: Sequence[str], rows: set[int]) -> list[str]:
+    """Say if all workers compute the same gradient, or draw the same noise.
+
+    The first wastes devices, and the second adds variance.
 
     Args:
         jaxpr: the jaxpr of the ``shard_map`` of the step.
         axes: names of the workers' axes.
         rows: a worker's number of rows in each batch; empty if no input is a batch.
-
-    Returns:
-        Sentences for warnings: all workers compute the same gradient, draw the same
-        noise for different rows, or divide the loss by their own counts.
     """
     step, found = _step_in(jaxpr), []
     losses = _LossFinder(rows)
     losses.walk(step, [Source(_varies(v, axes), False) for v in step.invars])
     if not losses.found:
         return []
-    sources = [source for _, _, source in losses.found.values()]
+    sources = losses.found.values()
     key = f"with the worker's own key, bagua_jax.worker_key(key, {axes[0]!r})"
     if not any(source.is_own for source in sources):
         found.append(
@@ -149,27 +168,7 @@ def find(jaxpr: Any, axes: Sequence[str], rows: set[int]) -> list[str]:
             "all workers draw the same random numbers in the loss (dropout, noise), "
             f"for different rows. Draw them {key}, {_GLOBAL_FIX}"
         )
-    if any(_divisor_varies(where, v, axes) for where, v, _ in losses.found.values()):
-        found.append(
-            "each worker divides its loss by its own count, such as the number of its "
-            "tokens. Unless all counts are equal, the mean over the workers is not the "
-            "mean over the batch. Pass value_and_grad(..., weight=count), a function "
-            f"of the arguments of the loss, {_GLOBAL_FIX}"
-        )
     return found
-
-
-def sums(jaxpr: Any, axes: Sequence[str]) -> list[bool]:
-    """Return for each output of a step whether it is a per-worker scalar sum."""
-    step = _step_in(jaxpr)
-
-    def is_sum(v):
-        _, origin, eqn = _find_producer(step, v)
-        is_number = v.aval.shape == (1,) and jnp.issubdtype(v.aval.dtype, jnp.inexact)
-        is_reduced = eqn is not None and eqn.primitive.name == "reduce_sum"
-        return is_number and is_reduced and _varies(origin, axes)
-
-    return [is_sum(v) for v in step.outvars]
 
 
 def _step_in(jaxpr: Any) -> Any:
@@ -183,31 +182,6 @@ def _step_in(jaxpr: Any) -> Any:
 def _varies(v: Any, axes: Sequence[str]) -> bool:
     """Return whether a value may differ between workers."""
     return bool(replication.varying_axes(v.aval) & set(axes))
-
-
-def _find_producer(jaxpr: Any, v: Any) -> tuple[Any, Any, Any]:
-    """Return the jaxpr, variable and equation that produce v, skipping copies."""
-    while not isinstance(v, Literal):
-        eqn = next((eqn for eqn in jaxpr.eqns if v in eqn.outvars), None)
-        if eqn is None:
-            break
-        if eqn.primitive.name in _PASS_THROUGH or kinds.is_copy(eqn):
-            v = eqn.invars[eqn.outvars.index(v)]
-        elif isinstance(form := forms.nested(eqn), forms.Call) and form.is_plain:
-            jaxpr = form.body.jaxpr
-            v = jaxpr.outvars[eqn.outvars.index(v)]
-        else:
-            return jaxpr, v, eqn
-    return jaxpr, v, None
-
-
-def _divisor_varies(jaxpr: Any, loss: Any, axes: Sequence[str]) -> bool:
-    """Return whether a loss is divided by a number that differs between workers."""
-    jaxpr, _, eqn = _find_producer(jaxpr, loss)
-    if eqn is None or eqn.primitive.name != "div":
-        return False
-    _, divisor, _ = _find_producer(jaxpr, eqn.invars[1])
-    return not isinstance(divisor, Literal) and _varies(divisor, axes)
 
 
 class Source(NamedTuple):
@@ -232,7 +206,7 @@ class _LossFinder:
 
     def __init__(self, rows: set[int]):
         self.rows = rows
-        self.found: dict[int, tuple[Any, Any, Source]] = {}
+        self.found: dict[int, Source] = {}
 
     def walk(self, jaxpr: Any, inputs: Sequence[Source]) -> list[Source]:
         known = dict(zip(jaxpr.invars, inputs, strict=True))
@@ -241,8 +215,8 @@ class _LossFinder:
         for eqn in jaxpr.eqns:
             reads = [read(v) for v in eqn.invars]
             source = _merge_sources(reads)
-            if forms.label(eqn) == _LOSS_MARK:
-                self.found[id(eqn)] = jaxpr, eqn.invars[0], source
+            if forms.label(eqn) in _LOSS_MARKS:
+                self.found[id(eqn)] = source
             if eqn.primitive.name == "axis_index":
                 source = source._replace(is_own=True)
             if forms.is_generator(eqn) and not source.is_own:

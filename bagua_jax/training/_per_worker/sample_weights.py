@@ -16,12 +16,11 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import get_opaque_trace_state
 
-from bagua_jax._internal import warning
 from bagua_jax._internal.jaxprs import outlives
 
-# Gradients with fewer elements cause no warning, because they likely belong to another
+# Gradients with fewer elements are not refused, because they likely belong to another
 # model.
-_MIN_SIZE_TO_WARN = 64
+_MIN_SIZE = 64
 
 
 @dataclass
@@ -30,7 +29,7 @@ class _WeightRecord:
     leaves: list[weakref.ref]
     shapes: Counter
     place: Any  # the function that was being traced
-    is_missed: bool  # whether to warn if `find` does not return this weight
+    is_missed: bool  # whether it is an error if `find` does not return this weight
 
 
 _RECORDS: ContextVar[tuple[_WeightRecord, ...]] = ContextVar("noted", default=())
@@ -63,14 +62,15 @@ def find(gradients: Any, caller: str) -> jax.Array | None:
 
     Args:
         gradients: a tree of arrays.
-        caller: named in the warning.
+        caller: named in the error.
 
     Returns:
         The last weight recorded for one of these arrays; otherwise the last one for
         arrays of these shapes in the function being traced; otherwise ``None``.
 
-    Warns:
-        UserWarning: if gradients of these shapes got a weight in another function.
+    Raises:
+        ValueError: if the last gradients of these shapes got a weight in another
+            function.
     """
     leaves = jax.tree.leaves(gradients)
     shapes, here = Counter(map(jnp.shape, leaves)), get_opaque_trace_state()
@@ -82,16 +82,13 @@ def find(gradients: Any, caller: str) -> jax.Array | None:
     for old in (*identical, *local):
         old.is_missed = False
         return old.weight()
-    if any(old.is_missed for old in matching):
-        for old in matching:
-            old.is_missed = False
-        if sum(map(jnp.size, leaves)) >= _MIN_SIZE_TO_WARN:
-            warning.warn(
-                f"{caller}: gradients of these shapes were computed with weight=... in "
-                "another function under jax.jit, and their weight is lost here: all "
-                "micro-batches count the same. If these are the same gradients, call "
-                "`update` in the function that computes them, or pass the number of "
-                "samples summed over all workers: tx.update(grads, state, params, "
-                "weight=jax.lax.psum(count, 'workers'))"
-            )
+    if matching and matching[0].is_missed and sum(map(jnp.size, leaves)) >= _MIN_SIZE:
+        raise ValueError(
+            f"{caller}: gradients of these shapes were computed with weight=... in "
+            "another function under jax.jit, and their weight is lost here. Call "
+            "`update` in the function that computes them, or pass the number of "
+            "samples summed over all workers: tx.update(grads, state, params, "
+            "weight=jax.lax.psum(count, 'workers')). If all micro-batches should count "
+            "the same, pass weight=1."
+        )
     return None

@@ -85,7 +85,7 @@ def test_memory_keeps_its_units_when_the_loss_scale_changes(scaled):
     train = lambda scales: functools.reduce(lambda s, c: jitted(*s, c), scales, start)  # noqa: E731
     jitted = jax.jit(step)
     assert distance(train([1.0, 256.0, 4.0, 1024.0]), train([1.0] * 4)) == 0
-    with pytest.warns(UserWarning, match="Pass the scale as loss_scale="):
+    with pytest.raises(ValueError, match="Pass the scale as loss_scale="):
         jax.eval_shape(functools.partial(step, is_told=False), *start, 2.0)
 
 

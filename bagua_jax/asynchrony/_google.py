@@ -113,6 +113,7 @@ class GoogleBucket(Bucket):
                 or status in TEMPORARY
                 or getattr(error, "retryable", False)
                 or _is_lost_upload(error)
+                or _is_damaged_upload(error)
                 # Credentials wrap the errors of the server that renews their token.
                 or (self._has_worked and isinstance(error.__cause__, transport))
             ):
@@ -135,6 +136,15 @@ def _send_at_any_speed(send: Callable, request: Any, **options: Any) -> Any:
         request.body = io.BytesIO(request.body)
     timeout = _buckets.SILENCE_S, _buckets.reply_s(size)
     return send(request, **options | {"timeout": timeout})
+
+
+def _is_damaged_upload(error: Exception) -> bool:
+    """Return whether the server has refused data that differ from their checksum.
+
+    It has no status of its own for that.
+    """
+    is_refused = getattr(error, "code", None) == HTTPStatus.BAD_REQUEST
+    return is_refused and any(name in str(error) for name in ("CRC32C", "MD5"))
 
 
 def _is_lost_upload(error: Exception) -> bool:

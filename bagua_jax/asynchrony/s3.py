@@ -27,6 +27,7 @@ _PART_BYTES = 2**20, 2**26  # the smallest limit that is tried, and the usual pa
 _PARTS_AT_ONCE = 4
 _PARTS = ".parts/"  # no blob can have this name
 _IN_PARTS = b"This blob is in parts, which bagua-jax 0.3 cannot read: "
+_DIRECTORY_BUCKETS = "--x-s3", "--xa-s3"  # endings of buckets and access points
 _PRECONDITION_FAILED, _TOO_LARGE = 412, 413
 # S3 sends these errors with status 400.
 _STATUS_OF_CODE = {
@@ -52,12 +53,18 @@ class S3(Bucket):
 
     Raises:
         ImportError: if boto3 is not installed.
-        ValueError: if the URL has no bucket. The methods raise it if the server refuses
-            a request, or ignores ``If-None-Match``.
+        ValueError: if the URL has no bucket, or a directory bucket. The methods raise
+            it if the server refuses a request, or ignores ``If-None-Match``.
     """
 
     def __init__(self, url: str, client: Any = None):
         super().__init__(url, "s3", "If-None-Match")
+        if self._bucket.endswith(_DIRECTORY_BUCKETS):
+            raise ValueError(
+                f"S3: {self._bucket} is a directory bucket (S3 Express One Zone), "
+                "which takes no Content-MD5, and lists only whole folders. Use a "
+                "general purpose bucket."
+            )
         self._largest = _LARGEST_PUT
         try:
             import boto3
@@ -72,7 +79,7 @@ class S3(Bucket):
             config = Config(
                 connect_timeout=_buckets.SILENCE_S,  # also for each block that is sent
                 read_timeout=_buckets.SILENCE_S,
-                retries={"max_attempts": 1},
+                retries={"total_max_attempts": 1},
                 max_pool_connections=2 * AT_ONCE,
                 **checksums,
             )

@@ -95,7 +95,8 @@ def s3(home):
 class Google(ThreadingHTTPServer):
     """The bucket `runs`. The next requests for objects get the statuses in `faults`.
 
-    The next chunks of resumable uploads get those in `chunk_faults`.
+    The next chunks of resumable uploads get those in `chunk_faults`. The next `damaged`
+    uploads lose their last byte on the way, which the server notices by their checksum.
     """
 
     request_queue_size = 128
@@ -104,6 +105,7 @@ class Google(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.objects, self.faults, self.is_conditional = {}, collections.deque(), True
         self.lock, self.uploads, self.chunk_faults = threading.Lock(), [], []
+        self.damaged = 0
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -143,16 +145,22 @@ class _Handler(BaseHTTPRequestHandler):
         if len(data) < int(self.headers["Content-Range"].rpartition("/")[2]):
             self.more_headers["Range"] = f"bytes=0-{len(data) - 1}"
             return 308, b""
-        return self.write(key, query, bytes(data))
+        stated = self.headers.get("x-goog-hash", "").removeprefix("crc32c=")
+        return self.write(key, query, bytes(data), stated)
 
-    def write(self, key, query, data):
+    def write(self, key, query, data, stated):
         import google_crc32c
 
+        if self.server.damaged:
+            self.server.damaged, data = self.server.damaged - 1, data[:-1]
+        checksum = base64.b64encode(google_crc32c.Checksum(data).digest()).decode()
+        if stated and stated != checksum:
+            why = f'Provided CRC32C "{stated}" doesn\'t match calculated CRC32C'
+            return 400, {"error": {"code": 400, "message": f'{why} "{checksum}".'}}
         is_once = query.get("ifGenerationMatch") == "0" and self.server.is_conditional
         if is_once and key in self.server.objects:
             return 412, {}
         self.server.objects[key] = data
-        checksum = base64.b64encode(google_crc32c.Checksum(data).digest()).decode()
         return 200, {"name": key, "crc32c": checksum}
 
     def answer(self, key, query, body):
@@ -166,7 +174,8 @@ class _Handler(BaseHTTPRequestHandler):
             boundary = self.headers.get_boundary().encode()
             parts = body.split(b"--" + boundary)[1:3]
             about, data = (part.partition(b"\r\n\r\n")[2][:-2] for part in parts)
-            return self.write(json.loads(about)["name"], query, data)
+            about = json.loads(about)
+            return self.write(about["name"], query, data, about.get("crc32c"))
         if not key:
             prefix, after = query.get("prefix", ""), query.get("pageToken", "")
             keys = sorted(x for x in objects if x.startswith(prefix) and x > after)

@@ -95,6 +95,27 @@ def test_a_write_carries_only_the_checksum_that_all_servers_know(client):
     assert not [x for x in sent if "checksum" in x or x == "x-amz-trailer"]
 
 
+def test_a_failed_request_to_s3_is_sent_once(client):
+    from botocore.exceptions import EndpointConnectionError
+
+    store, sent = S3("s3://runs/once"), []
+
+    def fail(request, **_):
+        sent.append(request)
+        raise EndpointConnectionError(endpoint_url=request.url)
+
+    store._client.meta.events.register("before-send.s3", fail)
+    with pytest.raises(Unreachable):
+        store.get("a")
+    assert len(sent) == 1
+
+
+@pytest.mark.parametrize("bucket", ["runs--usw2-az1--x-s3", "runs--usw2-az1--xa-s3"])
+def test_a_directory_bucket_is_refused(client, bucket):
+    with pytest.raises(ValueError, match="directory bucket .* general purpose"):
+        S3(f"s3://{bucket}/a", client)
+
+
 def test_s3_errors_name_a_missing_bucket_and_a_wrong_key(client, monkeypatch):
     with pytest.raises(ValueError, match="NoSuchBucket"):
         open_store("s3://missing/run").get("facts")
@@ -154,6 +175,19 @@ def test_an_upload_that_google_has_lost_starts_again(google, status):
         store.put("move", data, once=True)
     assert store.put("move", data, once=True) and store.get("move") == data
     assert not store.put("move", data[::-1], once=True)
+
+
+@pytest.mark.parametrize("size", [10, 9 << 20], ids=["at once", "resumable"])
+def test_an_upload_that_google_finds_damaged_is_sent_again(google, size):
+    store, data = open_store("gs://runs/a"), os.urandom(size)
+    google.damaged = 1
+    with pytest.raises(Unreachable, match="CRC32C"):
+        store.put("move", data)
+    assert "a/move" not in google.objects
+    assert store.put("move", data) and store.get("move") == data
+    google.faults.append(400)
+    with pytest.raises(ValueError, match="Check the bucket"):
+        store.put("other", b"")
 
 
 def test_a_heartbeat_waits_for_googles_limit_of_writes_per_name(google, monkeypatch):

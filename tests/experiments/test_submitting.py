@@ -48,6 +48,35 @@ def test_the_report_changes_no_run_and_says_how_to_submit_the_rest(lab, sweep):
     assert re.search(r"--array=(0-1|1-2|0,2)\n#SBATCH --time=9\n", script())
 
 
+def command(folder, name, line):
+    (folder / name).write_text(f"#!/bin/sh\n{line}\n")
+    (folder / name).chmod(0o755)
+
+
+@pytest.mark.parametrize(
+    ("config", "size"),
+    [
+        ("MaxArraySize            = 100", 100),
+        ("MaxArraySize = 4001\nSchedulerParameters = defer,max_array_tasks=50", 50),
+        ("MaxArraySize = 4001", 500),
+    ],
+)
+def test_an_array_keeps_both_limits_of_its_cluster(tmp_path, monkeypatch, config, size):
+    command(tmp_path, "scontrol", f"echo '{config}'")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert sbatch.array_size(500) == size
+
+
+def test_signal_and_requeue_are_flags_which_no_variable_overrides(
+    tmp_path, monkeypatch
+):
+    command(tmp_path, "sbatch", 'echo "$@"')
+    monkeypatch.setenv("PATH", str(tmp_path))
+    flags = sbatch.submit(Path("job"), ["signal=B:USR1@600"]).split()
+    assert {"--requeue", "--open-mode=append"} < set(flags)
+    assert flags.index("--signal=B:USR1@120") < flags.index("--signal=B:USR1@600")
+
+
 def test_each_run_in_several_processes_gets_a_job_with_its_own_config(lab, sweep):
     flags = "--where processes --algorithms bytegrad,gradient_allreduce"
     flags += " --grid seed=3 workers=2,4"

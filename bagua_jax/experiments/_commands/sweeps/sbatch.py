@@ -77,6 +77,7 @@ exit $status
 
 _SRUN = "srun --export=ALL --kill-on-bad-exit=0 --wait=60 "
 _USUAL_ARRAY_SIZE = 1001  # the default of MaxArraySize
+_ARRAY_LIMITS = re.compile(r"\b(?:MaxArraySize|max_array_tasks)\s*=\s*([1-9]\d*)")
 
 
 def require_options(options: Sequence[str]) -> None:
@@ -129,13 +130,13 @@ def without_secrets(options: Sequence[str]) -> tuple[list[str], dict[str, str]]:
 
 def array_size(wanted: int) -> int:
     """Return how many of the wanted jobs fit into one array on this cluster."""
-    if wanted <= _USUAL_ARRAY_SIZE or shutil.which("scontrol") is None:
+    if wanted <= 1 or shutil.which("scontrol") is None:
         return wanted
     done = subprocess.run(
         ["scontrol", "show", "config"], capture_output=True, text=True
     )
-    limit = re.search(r"MaxArraySize\s*=\s*([1-9]\d*)", done.stdout)
-    return min(wanted, int(limit[1]) if limit else _USUAL_ARRAY_SIZE)
+    limits = [int(x) for x in _ARRAY_LIMITS.findall(done.stdout)]
+    return min(wanted, *(limits or [_USUAL_ARRAY_SIZE]))
 
 
 def array(numbers: Sequence[int]) -> str:
@@ -209,11 +210,11 @@ def submit(job: Path, options: Sequence[str]) -> str:
             f"--sbatch: the value of {', '.join(secrets)} is not stored. Export it in "
             "your shell before you submit this sweep's script, or the rest of its runs."
         )
+    # Variables such as SBATCH_SIGNAL take precedence over a script, not over flags.
+    words = ["sbatch", *(f"--{option}" for option in (*DEFAULTS, *options)), str(job)]
     if shutil.which("sbatch") is None:
-        line = shlex.join(["sbatch", str(job)])
+        line = shlex.join(words)
         return f"written: {job}. This host has no sbatch: run `{line}` on the cluster."
-    # Variables such as SBATCH_PARTITION take precedence over a script, not over flags.
-    words = ["sbatch", *(f"--{option}" for option in options), str(job)]
     variables = machine.variables_for_other_hosts() | secrets
     done = subprocess.run(words, capture_output=True, text=True, env=variables)
     if done.returncode:

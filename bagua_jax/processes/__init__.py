@@ -12,7 +12,6 @@ from bagua_jax.processes.joining import (
     listening_address,
     start,
 )
-from bagua_jax.processes.joining import require_own_programs as require_own_programs
 from bagua_jax.processes.joining import uses_gloo as uses_gloo
 from bagua_jax.processes.launchers import PROCESS as PROCESS
 from bagua_jax.processes.launchers import Process

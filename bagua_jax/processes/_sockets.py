@@ -21,6 +21,8 @@ from bagua_jax.processes import addresses
 from bagua_jax.processes._connection_limit import PROOF_S, Door
 
 _FOLDER = "bagua-jax-"  # prefix of our folders in the system's temporary directory
+# The path of a Unix socket has at most 103 bytes on a Mac, and 107 on Linux.
+_LONGEST_PARENT = 103 - len(f"/{_FOLDER}12345678/pairs")
 _MIN_SECRET_BYTES = 16
 _ENVELOPE = 256  # upper bound on the bytes that CURVE adds to a message
 
@@ -201,14 +203,17 @@ def _make_locked_folder() -> tuple[str, IO[str]]:
     Folders of killed processes are removed. A folder counts as abandoned if it is a
     minute old and not locked. If the system has no locks, no folder is removed.
     """
-    for left in Path(tempfile.gettempdir()).glob(f"{_FOLDER}*"):
+    parent = tempfile.gettempdir()
+    if len(os.fsencode(parent)) > _LONGEST_PARENT:
+        parent = "/tmp"
+    for left in Path(parent).glob(f"{_FOLDER}*"):
         # An error means that the folder belongs to another user, or is in use.
         with contextlib.suppress(OSError):
             if left.stat().st_mtime < time.time() - 60:
                 with open(left / "lock", "r+") as lock:
                     if locks.lock(lock, wait=False):
                         shutil.rmtree(left)
-    folder = tempfile.mkdtemp(prefix=_FOLDER)
+    folder = tempfile.mkdtemp(prefix=_FOLDER, dir=parent)
     lock = open(os.path.join(folder, "lock"), "w")  # noqa: SIM115
     risk = "Temporary folders of killed workers are not removed."
     locks.lock(lock, wait=True, risk=risk)

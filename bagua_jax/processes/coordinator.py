@@ -82,8 +82,14 @@ def _changed(how: Any) -> RuntimeError:
     )
 
 
-def detect(seconds: int = 300) -> tuple[str, int, int] | None:
+def detect(
+    seconds: int = 300, method: str | None = None
+) -> tuple[str, int, int] | None:
     """Run JAX's own cluster detection, as ``jax.distributed.initialize`` does.
+
+    Args:
+        seconds: the time limit.
+        method: JAX's ``cluster_detection_method``.
 
     Returns:
         The coordinator's address, the number of processes, and the index of this one;
@@ -104,7 +110,7 @@ def detect(seconds: int = 300) -> tuple[str, int, int] | None:
         )
         return None
     given = os.environ.get("JAX_COORDINATOR_ADDRESS") or None
-    address, count, index, _ = find(given, None, None, None, None, seconds)
+    address, count, index, _ = find(given, None, None, None, method, seconds)
     if address is None or count is None or index is None:
         return None
     return address, count, index

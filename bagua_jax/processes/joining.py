@@ -25,12 +25,12 @@ __all__ = [
     "initialize",
     "leave",
     "listening_address",
-    "require_own_programs",
     "start",
     "uses_gloo",
 ]
 
 _TIMEOUT_SECONDS = 300  # time allowed for all processes to join, as in JAX
+_PLACE = "coordinator_address", "num_processes", "process_id"
 
 SLOW_LINK_SECONDS = 300
 """A heartbeat limit that outlasts a minute without a link, and TCP's pause then."""
@@ -55,11 +55,8 @@ def find() -> Process | None:
         The process; ``None`` if there is no sign of other processes.
 
     Raises:
-        ValueError: if variables contradict each other, or if ``mpiexec`` started the
-            process and mpi4py is missing.
-
-    Warns:
-        UserWarning: if a variable announces processes that cannot be found.
+        ValueError: if variables contradict each other, or announce processes that
+            cannot be found; or if ``mpiexec`` started it and mpi4py is missing.
     """
     place = launchers.find()
     if jax.distributed.is_initialized():
@@ -67,19 +64,18 @@ def find() -> Process | None:
         if place and place.process.launcher == "kubeflow" and not _heartbeat_seconds:
             return None
     elif place is None:
-        _warn_of_other_processes()
+        _require_no_other_processes()
     return place and place.process
 
 
-def _warn_of_other_processes() -> None:
+def _require_no_other_processes() -> None:
     for name in launchers._COUNTS:
         if (count := os.environ.get(name) or "1") != "1":
-            warning.warn(
+            raise ValueError(
                 f"processes.find: {name} is {count}, but the other processes cannot be "
-                "found, so this one is alone. To join them, set RANK, WORLD_SIZE, "
-                "MASTER_ADDR and MASTER_PORT in each."
+                "found, so each would train alone. To join them, set RANK, WORLD_SIZE, "
+                f"MASTER_ADDR and MASTER_PORT in each. To train alone, unset {name}."
             )
-            return
 
 
 def listening_address(*, hosts: int = 1) -> str:
@@ -184,7 +180,11 @@ def start(
         facts={**(facts or {}), **own_facts},
         heartbeat_timeout_seconds=heartbeat_seconds,
         coordinator_address=place.coordinator,
-        coordinator_bind_address=_bind_address(place),
+        coordinator_bind_address=(
+            _bind_address(place.coordinator, place.process.hosts)
+            if place.process.index == 0
+            else None
+        ),
         num_processes=count,
         process_id=place.process.index,
         local_device_ids=_own_gpus(local_workers, place.local),
@@ -216,24 +216,26 @@ def _own_gpus(count: int, local: int) -> list[int] | None:
         raise
 
 
-def _bind_address(place: launchers.Place) -> str | None:
+def _bind_address(given: str, hosts: int = 1) -> str:
     """Return the address on which the coordinator listens, in process 0.
 
     This is the address to which the other processes connect. By default JAX would
     listen on every interface.
+
+    Args:
+        given: the coordinator's ``host:port``.
+        hosts: number of hosts with processes, as far as it is known.
     """
-    if place.process.index:
-        return None
-    if given := os.environ.get("JAX_COORDINATOR_BIND_ADDRESS"):
-        return given
-    host, port = _split_coordinator_address(place.coordinator)
+    if chosen := os.environ.get("JAX_COORDINATOR_BIND_ADDRESS"):
+        return chosen
+    host, port = _split_coordinator_address(given)
     if "KUBERNETES_SERVICE_HOST" in os.environ and not addresses._is_this_host(host):
         # A pod's name appears late in the DNS, or still has the last pod's address.
-        return addresses.join(addresses.listening(place.process.hosts), port)
+        return addresses.join(addresses.listening(hosts), port)
     try:
         address = addresses.resolve(host)
     except OSError:
-        return place.coordinator  # the attempt to listen will raise a clear error
+        return given  # the attempt to listen will raise a clear error
     hint = (
         "Set JAX_COORDINATOR_ADDRESS to host:port, the same in all processes, with an "
         "address of the first host in the cluster's own network: "
@@ -241,13 +243,13 @@ def _bind_address(place: launchers.Place) -> str | None:
     )
     if not addresses.is_private(address) and not coordinator.is_encrypted():
         raise ValueError(
-            f"processes.start: the coordinator would listen on {address}, a public "
+            f"processes: the coordinator would listen on {address}, a public "
             f"address, where anyone could join. {hint}. If a firewall closes this "
             f"network to others, set {addresses.CLOSED}=closed."
         )
-    if addresses.is_loopback(address) and place.process.hosts > 1:
+    if addresses.is_loopback(address) and hosts > 1:
         raise ValueError(
-            f"processes.start: the coordinator's host {host!r} resolves to {address} "
+            f"processes: the coordinator's host {host!r} resolves to {address} "
             f"here, which the other hosts cannot reach. {hint}."
         )
     return addresses.join(address, port)
@@ -260,6 +262,9 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
     jaxlib and this package, :func:`code_identity`, and ``facts``. Processes that differ
     would run different programs, whose collectives hang or sum unrelated values.
 
+    The coordinator listens only on the address to which the others connect, unless
+    ``coordinator_bind_address`` or ``JAX_COORDINATOR_BIND_ADDRESS`` names another.
+
     Args:
         facts: values that must be equal in all processes, by name.
         **options: options of ``jax.distributed.initialize``.
@@ -267,7 +272,8 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
     Raises:
         ValueError: in every process, if any process differs from process 0; the message
             has that process's number, and the names and values that differ. In process
-            0, if its address is not a ``host:port`` on which this host can listen.
+            0, if its address is not a ``host:port`` on which this host can listen, or
+            is a public address (unless ``BAGUA_JAX_NETWORK=closed``).
         ConnectionError: if the processes cannot be joined, but a new attempt may
             succeed: the coordinator's port is in use, or some processes are missing.
         RuntimeError: as ``jax.distributed.initialize``, if it was called before, or if
@@ -286,6 +292,7 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
     global _has_started_joining
     if "cluster_detection_method" not in options:
         options = _with_detected_options(options)
+    options = _with_options_that_jax_finds(options)
     address = options.get("coordinator_address")
     bind = options.get("coordinator_bind_address")
     for given in (address, bind):
@@ -296,8 +303,8 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
         seconds = options.get("initialization_timeout", _TIMEOUT_SECONDS)
         bypass_proxy(address)
         if index == 0:
-            server = roll_call.listen(bind, _split_coordinator_address(address)[1])
-            roll_call.call(server, count, seconds, address)
+            bind = options["coordinator_bind_address"] = bind or _bind_address(address)
+            roll_call.call(roll_call.listen(bind), count, seconds, address)
         else:
             roll_call.meet(address, index, count, seconds)
         is_chosen = os.environ.get(addresses.INTERFACE) or addresses.loopback(address)
@@ -321,20 +328,32 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
 
 def _with_detected_options(options: dict[str, Any]) -> dict[str, Any]:
     """Add options that the caller left out, from the launcher's variables."""
-    names = ("coordinator_address", "num_processes", "process_id")
     given = {name: value for name, value in options.items() if value is not None}
-    is_complete = given.keys() >= {*names}
+    is_complete = given.keys() >= {*_PLACE}
     if not is_complete:
         place = launchers.find()
         if place is None:
             return options
         found = (place.coordinator, place.process.count, place.process.index)
-        given = {**dict(zip(names, found, strict=True)), **given}
+        given = {**dict(zip(_PLACE, found, strict=True)), **given}
     if "local_device_ids" not in given:
         local = launchers.local_number(known_to_jax=is_complete)
         own = None if local is None else _own_gpus(1, local)
         given["local_device_ids"] = own
     return {**given, "cluster_detection_method": "deactivate"}
+
+
+def _with_options_that_jax_finds(options: dict[str, Any]) -> dict[str, Any]:
+    """Add what JAX would find later, because the address to listen on depends on it."""
+    given = {name: value for name, value in options.items() if value is not None}
+    if address := os.environ.get(launchers.ADDRESS):
+        given.setdefault("coordinator_address", address)
+    method = given.get("cluster_detection_method", "deactivate")
+    if method == "deactivate" or given.keys() >= {*_PLACE}:
+        return given
+    return (
+        dict(zip(_PLACE, coordinator.detect(method=method) or (), strict=False)) | given
+    )
 
 
 def bypass_proxy(address: str) -> None:
@@ -368,17 +387,6 @@ def uses_gloo() -> bool:
         return False
     device = jax.sharding.get_abstract_mesh().abstract_device
     return (device.device_kind if device else jax.default_backend()) == "cpu"
-
-
-def require_own_programs(caller: str) -> None:
-    """Keep JAX's cache from returning CPU programs whose collectives lose their order.
-
-    :func:`initialize` and every algorithm do this themselves.
-
-    Args:
-        caller: not used.
-    """
-    loaded_programs.guard_cache()
 
 
 def leave(status: int) -> None:

@@ -130,8 +130,9 @@ def _detect_torchrun() -> Place | None:
 
 
 def _detect_mpi() -> Place | None:
-    # These variables are set by MPICH or Intel MPI, Open MPI, and HPE Cray's PALS.
-    if not {"MPI_LOCALNRANKS", "OMPI_COMM_WORLD_SIZE", "PALS_RANKID"} & set(os.environ):
+    # These variables are set by MPICH or Intel MPI, and by Open MPI.
+    is_mpi = {"MPI_LOCALNRANKS", "OMPI_COMM_WORLD_SIZE"} & set(os.environ)
+    if not (is_mpi or _is_started_by_pals()):
         return None
     try:
         from mpi4py import MPI  # pyright: ignore[reportMissingImports]
@@ -156,6 +157,17 @@ def _detect_mpi() -> Place | None:
         raise ValueError(problem)
     local = names[:index].count(names[index])
     return Place(Process(index, len(names), "mpi4py", hosts), local, address)
+
+
+def _is_started_by_pals() -> bool:
+    """Whether the ``mpiexec`` of HPE Cray's PALS has started this process.
+
+    SLURM's plugin ``cray_shasta`` sets the same variables in every task of ``srun``,
+    with the job step as the ID of the application.
+    """
+    step = f"{os.environ.get('SLURM_JOB_ID')}.{os.environ.get('SLURM_STEP_ID')}"
+    is_srun = _detect_slurm() is not None and os.environ.get("PALS_APID", step) == step
+    return "PALS_RANKID" in os.environ and not is_srun
 
 
 def _detect_slurm() -> Place | None:

@@ -29,29 +29,22 @@ class Missing(ConnectionError):
     """Some processes did not join in time; the message names them."""
 
 
-def listen(address: str | None, port: int = 0) -> socket.socket:
+def listen(address: str) -> socket.socket:
     """Listen on the coordinator's address, with clear errors.
 
     gRPC itself crashes if the address is not this host's, and shares a port with
     another coordinator of the same user, which would mix up their processes.
 
     Args:
-        address: ``host:port``; ``None`` means every interface.
-        port: the port to use if ``address`` is ``None``.
+        address: ``host:port``.
 
     Raises:
         ConnectionError: if the port is in use.
         ValueError: if the address is not one of this host's.
     """
-    host, port = ("", port) if address is None else addresses.split(address)
+    host, port = addresses.split(address)
     server = None
     try:
-        if address is None:
-            is_dual_stack = socket.has_dualstack_ipv6()
-            family = socket.AF_INET6 if is_dual_stack else socket.AF_INET
-            return socket.create_server(
-                ("", port), family=family, dualstack_ipv6=is_dual_stack, backlog=1024
-            )
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         server = socket.socket(found[0], socket.SOCK_STREAM)
         server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -62,9 +55,8 @@ def listen(address: str | None, port: int = 0) -> socket.socket:
         if server is not None:
             server.close()
         why = getattr(error, "strerror", None) or str(error)
-        where = address or f"port {port}"
         message = (
-            f"processes.initialize: the coordinator cannot listen on {where}: {why}. "
+            f"processes.initialize: the coordinator cannot listen on {address}: {why}. "
             "Choose another"
         )
         if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
@@ -99,6 +91,11 @@ def call(server: socket.socket, count: int, seconds: float, where: str) -> None:
             if waited >= min(next_warning, seconds):
                 hosts = {socket.gethostname(), *(host for _, host in present.values())}
                 text = _describe_missing(missing, count, where, sorted(hosts))
+                if addresses.is_loopback(own := server.getsockname()[0]):
+                    text += (
+                        f" Only this host can reach {own}; for other hosts, give the "
+                        "coordinator an address of their network."
+                    )
                 if waited >= seconds:
                     text += f" Process 0 waited for {seconds:g} s."
                     _send(present.values(), {"missing": text})

@@ -59,12 +59,12 @@ def test_a_program_that_has_joined_by_itself_is_not_told_to(variables, monkeypat
 
 
 @pytest.mark.parametrize("name", ["JAX_NUM_PROCESSES", "SKYPILOT_NUM_NODES"])
-def test_a_process_that_cannot_find_its_peers_says_so(variables, name):
+def test_a_process_that_cannot_find_its_peers_is_refused(variables, name):
     variables[name] = "1"
     assert processes.find() is None
     variables[name] = "2"
-    with pytest.warns(UserWarning, match=f"{name} is 2, .* this one is alone"):
-        assert processes.find() is None
+    with pytest.raises(ValueError, match=f"{name} is 2, .* unset {name}"):
+        processes.find()
 
 
 @pytest.mark.parametrize("record", [None, "192.0.2.1"], ids=["late", "of the last pod"])
@@ -76,8 +76,7 @@ def test_the_first_pod_does_not_need_its_name(variables, monkeypatch, record):
 
     monkeypatch.setattr(processes.addresses, "resolve", resolve)
     variables["KUBERNETES_SERVICE_HOST"] = "127.0.0.1"
-    place = Place(Process(0, 2, "torchrun", 1), 0, "train-0.pods:29500")
-    assert joining._bind_address(place) == "127.0.0.1:29500"
+    assert joining._bind_address("train-0.pods:29500") == "127.0.0.1:29500"
 
 
 # --- the Job ---

@@ -10,6 +10,7 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import jax
 import pytest
 
 from bagua_jax import processes
@@ -387,18 +388,59 @@ def test_the_listening_address_can_be_chosen_by_interface(monkeypatch):
 
 
 def test_a_public_coordinator_needs_a_closed_network_or_encryption(monkeypatch):
-    place = Place(Process(0, 2, "slurm", 2), 0, "8.8.8.8:9000")
     with pytest.raises(ValueError, match="a public address, where anyone could join"):
-        joining._bind_address(place)
+        joining._bind_address("8.8.8.8:9000")
     monkeypatch.setattr(coordinator, "is_encrypted", lambda: True)
-    assert joining._bind_address(place) == "8.8.8.8:9000"
-    assert (
-        joining._bind_address(place._replace(process=Process(1, 2, "slurm", 2))) is None
-    )
+    assert joining._bind_address("8.8.8.8:9000") == "8.8.8.8:9000"
     with pytest.raises(ValueError, match="resolves to 127.0.0.1 here, which the other"):
-        joining._bind_address(place._replace(coordinator="127.0.0.1:9000"))
+        joining._bind_address("127.0.0.1:9000", hosts=2)
     monkeypatch.setenv("JAX_COORDINATOR_BIND_ADDRESS", "10.0.0.9:9000")
-    assert joining._bind_address(place) == "10.0.0.9:9000"
+    assert joining._bind_address("8.8.8.8:9000") == "10.0.0.9:9000"
+
+
+@pytest.mark.parametrize("source", ["argument", "variable", "bind variable", "jax"])
+def test_initialize_listens_only_on_the_coordinators_address(monkeypatch, source):
+    address, hosts = f"127.0.0.1:{free_port()}", []
+    options = {"num_processes": 1, "process_id": 0, "coordinator_address": address}
+    if source == "variable":
+        monkeypatch.setenv(
+            "JAX_COORDINATOR_ADDRESS", options.pop("coordinator_address")
+        )
+    elif source == "bind variable":
+        monkeypatch.setenv("JAX_COORDINATOR_BIND_ADDRESS", address)
+        options["coordinator_address"] = "localhost:1"
+    elif source == "jax":
+        options = {"cluster_detection_method": "mpi4py"}
+        monkeypatch.setattr(coordinator, "detect", lambda method: (address, 1, 0))
+
+    def call(server, *_):
+        with server:
+            hosts.append(addresses.join(*server.getsockname()))
+
+    def stop(coordinator_bind_address, **_):
+        hosts.append(coordinator_bind_address)
+        raise InterruptedError
+
+    monkeypatch.setattr(roll_call, "call", call)
+    monkeypatch.setattr(jax.distributed, "initialize", stop)
+    monkeypatch.setattr(coordinator, "gloo_listens_on", lambda address: None)
+    monkeypatch.setattr(joining, "_has_started_joining", False)
+    with pytest.raises(InterruptedError):
+        processes.initialize(**options)
+    assert hosts == [address, address]
+
+
+def test_srun_on_a_cray_is_not_taken_for_mpiexec(monkeypatch):
+    monkeypatch.setitem(sys.modules, "mpi4py", None)
+    for name, value in (SLURM | {"SLURM_STEP_ID": "3"}).items():
+        monkeypatch.setenv(name, value)
+    expected = launchers.find(ask=False)
+    monkeypatch.setenv("PALS_RANKID", SLURM["SLURM_PROCID"])
+    monkeypatch.setenv("PALS_APID", f"{SLURM['SLURM_JOB_ID']}.3")
+    assert launchers.find(ask=False) == expected
+    monkeypatch.setenv("PALS_APID", "5f1c0e9a")  # mpiexec, inside that job step
+    with pytest.raises(ValueError, match="mpiexec started this process"):
+        launchers.find(ask=False)
 
 
 # --- the roll call, which waits until all processes have connected ---
@@ -489,7 +531,7 @@ ALONE = """
 import sys
 from bagua_jax.processes import joining
 from bagua_jax.experiments import cli
-from bagua_jax.experiments.runs import devices
+from bagua_jax.experiments.runs._training import devices
 
 def run(argv):
     devices.join_processes(2, {})

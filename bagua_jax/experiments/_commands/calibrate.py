@@ -109,10 +109,9 @@ def _join_and_count_nodes(command: CalibrateCommand) -> int:
 
     Nodes are hosts; on a single host each process counts as a node.
     """
-    from bagua_jax import processes
     from bagua_jax.experiments.runs._training import devices
 
-    place = processes.find()
+    place = devices.find_process()
     if place is not None:
         workers = command.workers or place.count
         devices.join_processes(workers, {"quick": command.quick})

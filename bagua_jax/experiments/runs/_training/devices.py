@@ -57,7 +57,7 @@ def prepare(config: ExperimentConfig) -> None:
         limit = config.heartbeat_seconds or usual
         if config._is_by_rounds:  # it must not depend on the number of processes
             os.environ.setdefault("NPROC", "2")
-        process = processes.find()
+        process = find_process()
         slots = slots_of(config, process.count, process.hosts) if process else 1
         join_processes(slots, facts_of(config), heartbeat_seconds=limit)
     else:
@@ -82,6 +82,14 @@ def prepare(config: ExperimentConfig) -> None:
             _say(_about_idle_devices(config))
     elif each > 1 and processes.is_first():
         _say(f"{n} workers share {n // each} x {found[0].device_kind}, {each} on each.")
+
+
+def find_process() -> processes.Process | None:
+    """Call ``processes.find``, and raise ``ConfigError`` for wrong variables."""
+    try:
+        return processes.find()
+    except ValueError as error:
+        raise ConfigError(f"where: {error}") from None
 
 
 def warn_of_unused_gpus() -> None:

@@ -8,8 +8,7 @@ A request is ``[number, verb, name, arguments, data]``, and its reply is ``[numb
 status, data]``. Blobs longer than ``PART`` are sent in parts, several at once. Every
 request is safe to repeat, so a client sends it again if the reply is lost.
 
-A list that is longer than ``PART`` is sent in pages. A client asks for that with a
-``+`` before the number. Hubs of earlier versions ignore it, and send the list whole.
+A list that is longer than ``PART`` is sent in pages.
 """
 
 import contextlib
@@ -37,7 +36,6 @@ from bagua_jax.asynchrony.stores import (
     Write,
     drop_all,
     explained,
-    news,
     put_if_allowed,
 )
 from bagua_jax.processes._sockets import (
@@ -66,16 +64,13 @@ _CONNECTIONS = 256
 _ADDRESS = re.compile(r"([^/\\:]+|\[[0-9a-fA-F:.]+\]):\d+")
 _SMALL = 1 << 16  # below this many bytes, copying is faster than a zero-copy send
 _MORE = 2  # ZMQ_SNDMORE
-# A hub of version 0.3.0 sends this reply to the verb "news".
-_UNKNOWN_VERB = "KeyError: b'news'"
 _DOWNLOADS = ("get", "page", "news")  # verbs whose replies may be large
 _DROPS_PER_REQUEST = 1000  # names in one request
 _IDLE_UPLOAD_S = 600.0  # an upload that is idle for this long is deleted
 _SYNC_EVERY = 1 << 25  # bytes; one sync of a whole upload would block all clients
 _LONGEST_WAIT_S = 60.0
 _MOST_PATIENCE = 16  # a slow link extends the timeout of a part by up to this factor
-_LARGEST_REQUEST = PART + 4096  # bytes; also the largest reply that old clients read
-_LARGEST_REPLY = 1 << 30  # bytes of an old hub's list
+_LARGEST_MESSAGE = PART + 4096  # bytes
 _PAGED = b"pages"  # status of a reply whose data are "ID SIZE STATUS"
 _IDLE_LIST_S = 60.0  # a long list whose pages nobody reads for this long is forgotten
 _YES, _NO, _NONE = b"yes", b"no", b"none"
@@ -149,7 +144,7 @@ class Hub:
     """
 
     def __init__(self, folder: str | os.PathLike[str], address: str, secret: bytes):
-        self._server = Server(address, secret, _LARGEST_REQUEST, _CONNECTIONS, "Hub")
+        self._server = Server(address, secret, _LARGEST_MESSAGE, _CONNECTIONS, "Hub")
         self._folder, self.strangers = Folder(folder), self._server.door.closed
         self._uploads: dict[str, _Upload] = {}
         self._long_lists: dict[str, tuple[bytes, float]] = {}  # data, and last use
@@ -219,13 +214,10 @@ class Hub:
         for key, (_, used_at) in [*self._long_lists.items()]:
             if used_at < now - _IDLE_LIST_S:
                 del self._long_lists[key]
-        if len(data) > PART and asked[1].startswith(b"+"):
+        if len(data) > PART:
             key = secrets.token_hex(8)
             self._long_lists[key] = data, now
             status, data = _PAGED, b"%s %d %s" % (key.encode(), len(data), status)
-        elif len(data) > _LARGEST_REQUEST:  # the client would drop it, and ask forever
-            status = _REFUSED
-            data = b"this list is too long for the client's bagua-jax. Upgrade it."
         _send(self._server.socket, *asked, status, data)
 
     def _list(self, place: str) -> list[str]:
@@ -445,14 +437,7 @@ class Remote:
         name, data, *how = write or Write("", b"")
         wait_s = min(wait_s, _LONGEST_WAIT_S)
         arguments = list(known), wait_s, [name, *how]
-        try:
-            status, found = self._ask_for_list(("news", place, arguments, data), wait_s)
-        except ValueError as error:
-            if _UNKNOWN_VERB not in str(error):
-                raise
-            # This hub is too old for "news", so use only put, get, names and drop.
-            vars(self).update(news=None, drop_all=None)
-            return news(self, place, known, wait_s, write)
+        status, found = self._ask_for_list(("news", place, arguments, data), wait_s)
         answer = io.BytesIO(found)
         names, sizes = json.loads(answer.readline())
         blobs = {name: answer.read(size) for name, size in sizes.items()}
@@ -524,7 +509,7 @@ class Remote:
             except UnknownHost as error:
                 raise Unreachable(f"{self._address} has no address now") from error
             self._has_failed = False
-        return connect(self._context, self._where, self._secret, _LARGEST_REPLY)
+        return connect(self._context, self._where, self._secret, _LARGEST_MESSAGE)
 
     def _require_right_secret(self) -> None:
         """Raise if a hub was there before and after a handshake that failed."""
@@ -553,7 +538,7 @@ class Remote:
             while len(answers) < len(questions):
                 while sent < min(len(questions), len(answers) + _IN_FLIGHT):
                     verb, name, arguments, data = questions[sent]
-                    words = b"+%d" % sent, verb.encode(), name.encode()
+                    words = b"%d" % sent, verb.encode(), name.encode()
                     _send(client, *words, json.dumps(arguments).encode(), data)
                     # ZeroMQ takes a message only after the handshake.
                     sent, self._was_admitted = sent + 1, True

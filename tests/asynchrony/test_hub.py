@@ -4,6 +4,7 @@ import errno
 import os
 import socket
 import sys
+import tempfile
 
 import pytest
 
@@ -35,14 +36,10 @@ def crowded(tmp_path_factory):
     return folder
 
 
-@pytest.mark.release_except("False")
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_list_may_be_longer_than_a_message(crowded, address, is_old, monkeypatch):
+def test_a_list_may_be_longer_than_a_message(crowded, address, monkeypatch):
     sizes, send = [], hub._send
     monkeypatch.setattr(hub, "_send", lambda *x: (sizes.append(len(x[-1])), send(*x)))
     with Hub(crowded, address, SECRET) as server:
-        if is_old:  # a hub of 0.3 sends each list whole
-            server._reply = lambda asked, *x: send(server._server.socket, *asked, *x)
         store = Remote(address, SECRET, 60.0)
         assert store.names("a") == news(store, "a", []).names == NAMES
         found = news(store, "a", NAMES, 0.05, Write("x", b"mine", once=True))
@@ -51,16 +48,11 @@ def test_a_list_may_be_longer_than_a_message(crowded, address, is_old, monkeypat
         assert not server._long_lists and max(sizes) <= hub.PART
 
 
-def test_an_old_client_is_told_why_it_gets_no_long_list(crowded, address, monkeypatch):
-    def send_as_in_0_3(socket, *frames, send=hub._send):
-        send(socket, frames[0].removeprefix(b"+"), *frames[1:])
-
-    monkeypatch.setattr(hub, "_send", send_as_in_0_3)
-    with Hub(crowded, address, SECRET):
-        store = Remote(address, SECRET, 60.0)
-        assert store.names("") == []
-        with pytest.raises(ValueError, match="too long .* Upgrade"):
-            store.names("a")
+def test_a_hub_serves_with_a_long_temporary_folder(tmp_path, address, monkeypatch):
+    (long := tmp_path / ("x" * 100)).mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(long))
+    with Hub(tmp_path / "store", address, SECRET):
+        assert Remote(address, SECRET, 60.0).put("a", b"mine")
 
 
 @pytest.mark.skipif(sys.platform == "darwin", reason="a Mac has one loopback address")

@@ -302,18 +302,6 @@ def test_islands_train_in_every_store(stores):
     assert [len(record.moves) for record in read_records(stores[1])] == [2] * 7
 
 
-def test_islands_train_through_a_hub_with_the_four_basic_calls_only(tmp_path):
-    """Islands train through a hub of version 0.3.0, which lacks news and drop_all."""
-    pytest.importorskip("zmq")
-    from bagua_jax.asynchrony.hub import Hub, Remote
-
-    address = f"127.0.0.1:{free_ports(1)[0]}"
-    with Hub(tmp_path, address, SECRET) as hub:
-        del hub._verbs[b"news"], hub._verbs[b"drop_all"]
-        assert Learner(Remote(address, SECRET), until=9).end().last == 9
-    assert "round.0" not in Folder(tmp_path).names("0")  # old records were deleted
-
-
 def test_an_unknown_url_is_not_taken_for_a_folder():
     with pytest.raises(ValueError, match="s3://BUCKET/PREFIX; got 'az://a/b'"):
         open_store("az://a/b")

@@ -19,7 +19,6 @@ import optax
 from bagua_jax import buckets
 from bagua_jax._internal import arguments, outer_sgd
 from bagua_jax._internal.system import stopping
-from bagua_jax._internal.warning import warn
 from bagua_jax.aggregators import Aggregator
 from bagua_jax.asynchrony import events
 from bagua_jax.asynchrony._islands import facts as run_facts
@@ -128,8 +127,10 @@ class Island:
         discount: factor on a move's weight for each version that it is late.
         most_late: a move that is this many versions late is not sent, and the learner
             continues from the newest outer model.
-        lease_s: seconds without a step after which a learner is stalled. The others
-            wait for it at most this long, and then ignore it until it makes progress.
+        lease_s: seconds without a heartbeat after which the others go on without a
+            learner. A learner whose process is alive is waited for until it has taken
+            no step for ten leases, and for five times the longest step of any learner.
+            It counts again as soon as it makes progress.
         wait_s: the longest time that :meth:`step` may wait for an exchange. With 0 it
             never waits, and merges a late result at a later step.
         save_every: number of versions between two states that are saved for learners
@@ -163,7 +164,9 @@ class Island:
         ValueError: if an argument is invalid, another learner has that number, or the
             run's settings differ. The message then names the field and both values.
             Also if the store has no whole state.
-        Unreachable: if the store gives no answer.
+        Unreachable: if the store gives no answer, also to the last move.
+        RuntimeError: at the end of the ``with`` block, if the last move cannot be sent
+            because the last result of :meth:`step` was donated.
 
     Attributes:
         params: at first the newest outer model, with the dtypes and shardings of
@@ -214,7 +217,7 @@ class Island:
           sends no last move, and logs that. Lost work: its steps since its last move,
           and its residual.
         - If the store is down while a learner leaves, the learner retries for 15 s in
-          each outage. Lost work: after that, as if it was killed.
+          each outage, and then raises. Lost work: as if it was killed.
         - If a learner is stopped, and continues later, the others wait once, for
           ``lease_s``. Lost work: its last steps, if it is ``most_late`` or more
           versions behind; it logs the first such move.
@@ -373,25 +376,26 @@ class Island:
         self._gives_up = threading.Event()  # ends the waits for other learners
         self._loss: Any = None  # as `step` got it last
         self._reported_loss: float | None = None
+        self._awaited: Fragment | None = None  # whose exchange the steps wait for
         self._team = team_of(jax.tree.leaves(params), fragments + 1)
 
-        has_notes = self._team.run(lambda: self._connect(store, secret, settings))
+        has_statistics = self._team.run(lambda: self._connect(store, secret, settings))
         self._make_fragments(
             params,
-            settings.arrays if has_notes else model.as_trained(settings.arrays),
+            settings.arrays if has_statistics else model.as_trained(settings.arrays),
             fragments,
             arithmetic
             or (lambda x: OuterSteps(x, averaged, optimizer, seed, weighted)),
         )
-        self._join(params, learner, lease_s, rules._replace(has_notes=has_notes))
+        self._join(params, learner, lease_s, rules)
 
     def _connect(
         self, store: Any, secret: bytes | None, settings: run_facts.Settings
     ) -> bool:
-        """Open the store and check its facts; return whether it has protocol 2."""
+        """Open the store and check its facts; return whether the run has statistics."""
         self._store = open_store(store, secret)
         self._facts = run_facts.agree(self._store, settings)
-        return bool(self._facts.schema)
+        return any(x.is_statistic for x in self._facts.arrays)
 
     def _make_fragments(
         self,
@@ -513,7 +517,9 @@ class Island:
         for fragment in self._fragments:
             if fragment.exchange and self.steps >= fragment.begun + self._staleness:
                 since, has_waited = time.monotonic(), True
+                self._awaited = fragment
                 has_ended = self._wait(fragment.exchange, self._wait_s, self.params)
+                self._awaited = None
                 self.waited_s += time.monotonic() - since
                 if has_ended:
                     outcome = self._end_exchange(fragment)
@@ -615,8 +621,12 @@ class Island:
                 self._withdraw()
             lost = describe_unsent(self._report())
             _log.warning("learner %d has stopped. %s", self.learner, lost)
-        if number and error is None:  # it came after the last step
+        if error is not None:
+            return
+        if number:  # it came after the last step
             raise stopping.exception_of(number)
+        if isinstance(failure, FloatingPointError) or (failure and self._has_unsent):
+            raise failure
 
     # --- leaving ---
 
@@ -624,7 +634,7 @@ class Island:
         """Send the last move. If no other learner is left, merge and save."""
         if self._team.talks:
             self._members.patience.limit_s = _LEAVING_S
-        self._send_rest(is_signal)
+        is_sent = self._send_rest(is_signal)
 
         def finish() -> list[int] | None:
             for chain in self._chains:
@@ -642,15 +652,27 @@ class Island:
         if versions := self._team.run(finish):
             for fragment, version in zip(self._fragments, versions, strict=True):
                 fragment.arrive_at(version)
+        if not is_sent:
+            steps = self.steps - min(fragment.begun for fragment in self._fragments)
+            raise RuntimeError(
+                f"Island: learner {self.learner} cannot send its last move, with "
+                f"{steps} steps and its residual, because a later step has donated its "
+                "parameters. Call `params = island.step(params)` before you leave the "
+                "loop, or pass last_move=False to do without that move."
+            )
 
-    def _send_rest(self, is_signal: bool) -> None:
-        """Finish all exchanges, and send the unsent steps and the residual."""
+    def _send_rest(self, is_signal: bool) -> bool:
+        """Finish all exchanges, and send the unsent steps and the residual.
+
+        Return ``False`` if these are lost, because the parameters were donated.
+        """
         leaves = jax.tree.leaves(self.params)
         is_donated = any(isinstance(x, jax.Array) and x.is_deleted() for x in leaves)
         params, has_given_up = self.params, False
         for fragment in self._fragments:
             if (exchange := fragment.exchange) is None:
                 continue
+            self._awaited = fragment
             has_ended = not is_signal and self._wait(exchange, math.inf, params)
             if not (has_ended or self._team.wait(exchange, _NOTICE_S, params)):
                 has_given_up = True
@@ -660,21 +682,16 @@ class Island:
             # Mixing with the old outer model would undo steps that still wait.
             if not is_donated and self._last_move and outcome.version != before:
                 params = self._continue_from(fragment, outcome, params)
-        if is_donated and self._last_move:
-            _log.warning(
-                "learner %d sends no last move, because its parameters were donated: "
-                "leave the loop after `island.step`, not before it. %s",
-                self.learner,
-                describe_unsent(self._report()),
-            )
-        elif self._last_move:
-            for fragment in self._fragments:
-                has_residual = fragment.residual > 0 and is_linear(fragment.steps)
-                # A residual alone would halve the weight of a move that still waits.
-                if self.steps > fragment.begun or (has_residual and not has_given_up):
-                    self._team.wait(self._begin_exchange(fragment, params, True))
-                    if self._end_exchange(fragment).refusal:
-                        break
+        for fragment in self._fragments if self._last_move else ():
+            has_residual = fragment.residual > 0 and is_linear(fragment.steps)
+            # A residual alone would halve the weight of a move that still waits.
+            if self.steps > fragment.begun or (has_residual and not has_given_up):
+                if is_donated:
+                    return False
+                self._team.wait(self._begin_exchange(fragment, params, True))
+                if self._end_exchange(fragment).refusal:
+                    break
+        return True
 
     def _withdraw(self) -> None:
         self._members.patience.limit_s = _LEAVING_S
@@ -809,6 +826,11 @@ class Island:
         """The last step that all fragments have sent to the store."""
         return min(fragment.sent for fragment in self._fragments)
 
+    @property
+    def _has_unsent(self) -> bool:
+        """Whether steps that should be in the run have not reached the store."""
+        return self._last_move and self.steps > self._sent
+
     def _mark_sent_blocks(self) -> None:
         self._blocks.sent(self._sent, max(x.sent_into for x in self._fragments))
 
@@ -820,8 +842,10 @@ class Island:
             events.write(self._log, events.Event(self.learner, number, (*who,), *times))
 
     def _report(self) -> dict[str, Any]:
+        awaited = self._awaited
         return {
             "steps": self.steps,
+            "waits": awaited is not None and awaited.chain.lacks_moves,
             "waited_s": round(self.waited_s, 2),
             "age_s": round(time.monotonic() - self._started_at, 3),
             "unsent_steps": self.steps - self._sent,
@@ -893,15 +917,8 @@ def _require_stateless(compressor: Compressor | None) -> None:
 
 
 def _default_optimizer(rate: Any, momentum: Any) -> optax.GradientTransformation:
-    """Check the options as ``diloco`` does, but only warn at the ends of the ranges."""
-    for name, value, end, effect in (
-        ("outer_learning_rate", rate, 0, "the outer model never changes"),
-        ("outer_momentum", momentum, 1, "no move is ever forgotten"),
-    ):
-        if value is None or callable(value):  # no momentum, or a schedule
-            continue
-        if value == end:
-            warn(f"Island: with {name}={value}, {effect}. `diloco` refuses this value.")
-        else:
+    """Check the options as ``diloco`` does, and return its outer optimizer."""
+    for name, value in (("outer_learning_rate", rate), ("outer_momentum", momentum)):
+        if not (value is None or callable(value)):  # no momentum, or a schedule
             arguments.require_options("Island", **{name: float(value)})
     return run_facts.default_optimizer(rate, momentum)

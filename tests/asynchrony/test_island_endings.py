@@ -7,6 +7,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
@@ -158,9 +159,10 @@ def test_a_learner_that_leaves_waits_for_a_store_that_is_down(tmp_path, steps):
 
 def test_a_learner_gives_up_on_a_store_that_stays_down(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(islands, "_LEAVING_S", 0.1)
-    with Island(store := Down(tmp_path), ZEROS, local_steps=2, **MEAN) as island:
-        walk(island, 3)
-        store.failures = 10**9
+    with pytest.raises(Unreachable, match="the store is down"):
+        with Island(store := Down(tmp_path), ZEROS, local_steps=2, **MEAN) as island:
+            walk(island, 3)
+            store.failures = 10**9
     assert "it had 1 unsent steps" in caplog.text
     assert_stored(tmp_path, 2)
 
@@ -258,3 +260,25 @@ def test_the_handlers_of_a_program_are_left_alone(tmp_path, default_handlers):
     assert heard and signal.signal(signal.SIGTERM, signal.SIG_DFL) != signal.SIG_DFL
     with Island(tmp_path, ZEROS, local_steps=4, signals=False, **MEAN):
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+
+@pytest.mark.parametrize("steps", [3, 4])
+def test_steps_that_a_donation_has_destroyed_are_not_lost_in_silence(tmp_path, steps):
+    train_step = jax.jit(lambda params: params + 1, donate_argnums=0)
+
+    def train(store, is_handed_over):
+        with Island(store, jax.numpy.zeros(2), local_steps=2, **MEAN) as island:
+            params = island.params
+            for _ in range(steps):
+                params = island.step(train_step(params))
+            params = train_step(params)
+            if is_handed_over:
+                island.step(params)
+        return read_model(store, params)[0]
+
+    assert train(tmp_path / "cure", True) == steps + 1
+    if steps == 4:  # all steps that the island has seen are sent
+        assert train(tmp_path / "early", False) == steps
+    else:
+        with pytest.raises(RuntimeError, match="with 1 steps .* before you leave"):
+            train(tmp_path / "early", False)

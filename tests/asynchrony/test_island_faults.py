@@ -354,6 +354,44 @@ def test_a_dead_learner_is_waited_for_one_lease_and_only_once(tmp_path, monkeypa
     assert 50 < waited_s <= 100 and store.now == waited_s
 
 
+def test_slow_learners_are_waited_for(tmp_path):
+    """Steps of several leases give DiLoCo's result, also if they come as a surprise."""
+    options = {"local_steps": 1, "lease_s": 1.0, "first_quorum": 2, "arithmetic": Plain}
+
+    def train(pause_s):
+        with Island(tmp_path, START, **options) as island:
+            for step in range(2):
+                time.sleep(pause_s * step)
+                island.step(START)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(train, [0.0, 3.0]))
+    assert [len(record.moves) for record in read_records(tmp_path)] == [2, 2]
+
+
+def test_a_hung_learner_is_found_although_its_heartbeat_goes_on(tmp_path, caplog):
+    options = {"local_steps": 1, "lease_s": 0.2, "arithmetic": Plain}
+    with Island(tmp_path, START, **options) as hung:
+        hung.step(START)
+        with Island(tmp_path, START, **options) as island:
+            while "learner 0 has taken no step" not in caplog.text:
+                island.step(START)
+            island.step(START)
+    assert [x.learner for x in read_records(tmp_path)[-1].moves] == [1]
+
+
+def test_learners_that_wait_for_different_fragments_go_on(tmp_path):
+    start = START * 2
+    options = {"local_steps": 2, "fragments": 2, "lease_s": 0.5, "arithmetic": Plain}
+    with Island(tmp_path, start, **options) as first, ThreadPoolExecutor() as pool:
+        first.step(start)
+        with Island(tmp_path, start, **options) as second:
+            second._members.count_me()
+            first._members._poll()
+            list(pool.map(lambda island: island.step(start), (first, second)))
+    assert read_records(tmp_path, 1) and len(read_records(tmp_path)) > 1
+
+
 def test_a_learner_raises_if_its_id_was_taken_while_it_was_unresponsive(tmp_path):
     awake, options = threading.Event(), {"learner": 0, "lease_s": 0.2, "until": 10**9}
     awake.set()

@@ -1,8 +1,6 @@
 """Learners and readers get the run's model, or are told why not."""
 
 import contextlib
-import json
-import tarfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -119,15 +117,16 @@ DOUBLING = compressors.identity()._replace(
 @pytest.mark.parametrize(
     "options", [{"outer_optimizer": optax.sgd(0.1, 0.5)}, {"compressor": DOUBLING}]
 )
-def test_a_reader_says_if_only_a_learner_can_compute_the_newest_model(
-    tmp_path, caplog, options
+def test_a_reader_refuses_if_only_a_learner_can_compute_the_newest_model(
+    tmp_path, options
 ):
     options = options | {"local_steps": 1, "save_every": 4, "last_move": False}
     truth = killed_after(tmp_path / "b", 4, **options)
     newest = killed_after(tmp_path / "a", 6, **options)
-    assert_equal(read_model(tmp_path / "a", MODEL), truth)
-    assert "saved version 4 of fragment 0. The run has version 6" in caplog.text
-    with Island(tmp_path / "a", MODEL, **options):  # the cure that the message names
+    with pytest.raises(ValueError, match="only a learner can compute .* version=4 "):
+        read_model(tmp_path / "a", MODEL)
+    assert_equal(read_model(tmp_path / "a", MODEL, version=4), truth)
+    with Island(tmp_path / "a", MODEL, **options):  # the other cure
         pass
     assert_equal(read_model(tmp_path / "a", MODEL), newest)
 
@@ -225,46 +224,3 @@ def test_small_moves_of_bfloat16_parameters_add_up(tmp_path, options):
     np.testing.assert_allclose(narrow, wide, atol=1e-6)
     if not options:
         np.testing.assert_allclose(wide, 1.5 - 8 * 2.0**-7 / 4, atol=1e-6)
-
-
-# --- stores of bagua-jax 0.3.1 ---
-
-SMALL = MODEL | {"decoder": MODEL["decoder"][:20]}
-
-
-@pytest.fixture
-def released(tmp_path):
-    """Unpack stores that commit b940e6ae wrote with 14 steps of `train`.
-
-    `truth.json` has the last number of each store's outer model at "encoder".
-    """
-    with tarfile.open(Path(__file__).with_name("stores_b940e6ae.tar.xz")) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(tmp_path)
-    return json.loads((tmp_path / "truth.json").read_text())
-
-
-@pytest.mark.release
-def test_a_store_of_protocol_1_is_continued_in_its_format(tmp_path, released, caplog):
-    store, options = tmp_path / "default", {"local_steps": 2, "save_every": 4}
-    facts = (store / "facts").read_bytes()
-    for found in (read_model(store, SMALL)["encoder"], read_model(store)["[1]"]):
-        np.testing.assert_allclose(found[-1, -1], released["default"], rtol=1e-5)
-    with Island(store, SMALL, **options) as island:
-        assert (island.version, island.run_step) == (7, 14)
-        train(island, 3)
-    assert "keeps its format" in caplog.text and (store / "facts").read_bytes() == facts
-    assert all(x.name.count(".") <= 5 for x in store.glob("0/move.*"))
-    with Island(tmp_path / "new", SMALL, **options) as new:
-        train(new, 17)
-    assert_equal(read_model(store, SMALL), new.outer_params())
-
-
-def test_a_custom_optimizer_of_protocol_1_is_not_mistaken(tmp_path, released, caplog):
-    read_model(tmp_path / "custom", SMALL)
-    assert "saved version 4 of fragment 0. The run has version 7" in caplog.text
-    options = {"local_steps": 2, "outer_optimizer": optax.sgd(0.1, 0.5)}
-    with Island(tmp_path / "custom", SMALL, **options):
-        pass
-    found = read_model(tmp_path / "custom", SMALL)["encoder"]
-    np.testing.assert_allclose(found[-1, -1], released["custom"], rtol=1e-5)

@@ -10,7 +10,7 @@ import pytest
 from bagua_jax import compressors
 from bagua_jax.asynchrony import Island, read_model, read_records, read_status
 from bagua_jax.asynchrony._islands.outliers import FACTOR, Norms, outliers
-from bagua_jax.asynchrony._islands.records import Offer
+from bagua_jax.asynchrony._islands.records import Move
 from bagua_jax.experiments import cli
 
 pytestmark = pytest.mark.quick
@@ -86,7 +86,7 @@ def test_a_lone_learner_keeps_moves_that_have_grown(tmp_path, growth):
 
 
 def test_a_move_alone_in_its_version_is_compared_with_the_latest_of_the_others():
-    norms, move = Norms([1.0] * 5, 1.0), Offer.of("move.0.1.0.1.1.100")
+    norms, move = Norms([1.0] * 5, 1.0), Move.of("move.0.1.0.1.1.100")
 
     def is_refused(absent, factor=FACTOR):
         return bool(outliers([move], norms, factor, lambda: 0.0, absent))
@@ -100,10 +100,7 @@ def refusals(rows, model_norm=0.0):
     """Apply the rule to rows of norms, [versions, learners]; return who is refused."""
     norms, found = Norms(), []
     for version, row in enumerate(rows):
-        moves = [Offer.of(f"move.{k}.1.0.1.1.0") for k in range(len(row))]
-        moves = [Offer(*move) for move in moves]
-        for move, norm in zip(moves, row, strict=True):
-            move.norm = float(norm)
+        moves = [Move(k, 1, 0, 1, norm=float(x)) for k, x in enumerate(row)]
         refused = outliers(moves, norms, FACTOR, lambda: model_norm, {})
         found += [(version, move.learner) for move in refused]
         norms = norms.after([move for move in moves if move not in refused])

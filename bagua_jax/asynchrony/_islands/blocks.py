@@ -134,7 +134,7 @@ class Blocks:
 
 
 def reopen_blocks(store: Store, version: int) -> None:
-    """Offer the blocks again whose steps are not in a version of the outer model."""
+    """Move the blocks again whose steps are not in a version of the outer model."""
     for name in store.names(_PREFIX):
         if name.endswith(".done"):
             mark = store.get(f"{_PREFIX}/{name}") or b""

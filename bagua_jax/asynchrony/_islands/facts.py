@@ -1,15 +1,13 @@
 """The facts of a run: the settings that all its learners must share.
 
-The blob ``facts`` is a JSON object with the text of each setting. Since protocol 2 it
-also names the protocol, and has a schema. A learner of protocol 1 (bagua-jax 0.3.1 and
-earlier) shows these as differences, and so does not join. A run keeps the protocol
-with which it began, so that such learners can continue their own runs.
+The blob ``facts`` is a JSON object with the protocol, the text of each setting, and a
+schema.
 """
 
 import ast
 import logging
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -19,6 +17,7 @@ import optax
 
 from bagua_jax import compressors, processes
 from bagua_jax._internal.jaxprs import digests
+from bagua_jax._internal.old_versions import islands as old_stores
 from bagua_jax.asynchrony._islands.model import (
     Array,
     as_trained,
@@ -35,8 +34,6 @@ _log = logging.getLogger("bagua_jax.asynchrony.islands")
 _PROTOCOL = 2
 _PROTOCOL_KEY, _SCHEMA_KEY = "the protocol of islands", "#schema"
 _LIBRARY = "version of bagua-jax"
-# Settings that the stores of earlier versions do not record.
-_LATER_FACTS = "the outer state", "weighted", "bucket_bytes"
 _PROBE_STEPS = 4096  # outer steps over which two optimizers are compared
 
 
@@ -67,8 +64,8 @@ class Facts(NamedTuple):
         data: the blob.
         stated: the text of each setting.
         schema: ``arrays``; ``optimizer``, the result of a probe, or ``None`` for the
-            default; and ``is_plain``, whether a reader can merge moves by the stated
-            settings. It is empty in a run of protocol 1.
+            default; ``is_plain``, whether a reader can merge moves by the stated
+            settings, or ``None`` if it must find out; and ``averages_statistics``.
     """
 
     data: bytes
@@ -77,19 +74,23 @@ class Facts(NamedTuple):
 
     @property
     def arrays(self) -> list[Array]:
-        """The leaves of the model; empty in a run of protocol 1."""
-        return [Array(*row) for row in self.schema.get("arrays", ())]
+        """The leaves of the model; empty if the store does not describe them."""
+        return [Array(*row) for row in self.schema["arrays"]]
 
     def value(self, name: str) -> Any:
         """Return a setting; raise ``ValueError`` if it is not a recorded literal."""
         try:
-            return ast.literal_eval(self.stated[name])
+            return ast.literal_eval(old_stores.todays_text(self.stated[name]))
         except (KeyError, SyntaxError) as error:
             raise ValueError(f"{name} is not recorded") from error
 
 
-def read(store: Store, caller: str) -> Facts | None:
+def read(
+    store: Store, caller: str, own_arrays: Sequence[Array] | None = None
+) -> Facts | None:
     """Read the facts of a run; ``None`` if the store has none.
+
+    ``own_arrays`` are the caller's. They name the arrays of a store that has no names.
 
     Raises:
         ValueError: if they are damaged, or of a later protocol.
@@ -110,7 +111,8 @@ def read(store: Store, caller: str) -> Facts | None:
             f"{caller}: the run has protocol {protocol}, and this version knows up to "
             f"{_PROTOCOL}. Install the version of bagua_jax that started the run."
         )
-    return Facts(data, stated, stated.pop(_SCHEMA_KEY, {}))
+    schema = old_stores.todays_schema(stated.pop(_SCHEMA_KEY, None), stated, own_arrays)
+    return Facts(data, stated, schema)
 
 
 def agree(store: Store, own: Settings) -> Facts:
@@ -120,32 +122,25 @@ def agree(store: Store, own: Settings) -> Facts:
         ValueError: if this learner's settings differ from the run's.
         Unreachable: if the store gives no answer to the first request.
     """
-    found, never = read(store, "Island"), threading.Event()
+    found, never = read(store, "Island", own.arrays), threading.Event()
     while found is None:
         data = _encode(own)
         patiently(lambda data=data: store.put("facts", data, once=True), never)
-        found = patiently(lambda: read(store, "Island"), never)
-    if not found.schema:
+        found = patiently(lambda: read(store, "Island", own.arrays), never)
+    if not found.schema["averages_statistics"]:
         own = own._replace(arrays=as_trained(own.arrays))
-    mine, theirs = _texts(own), dict(found.stated)
-    theirs = {name: mine[name] for name in _LATER_FACTS} | theirs
+    mine, earlier = _texts(own), _texts(own, old_stores.earlier_text)
+    theirs = {
+        name: mine[name] if earlier.get(name) == text else old_stores.todays_text(text)
+        for name, text in found.stated.items()
+    }
     versions = theirs.pop(_LIBRARY, None), mine.pop(_LIBRARY)
-    differs = found.schema and first_difference(
-        own.arrays, "this learner", found.arrays
-    )
+    differs = first_difference(own.arrays, "this learner", found.arrays)
     differs = differs or processes.differences(mine, "this learner", theirs, "the run")
     differs = differs or _compare_optimizers(own, found)
     if differs:
         raise ValueError(f"Island: {differs}. Use the same values, or another store.")
-    # Only warn, because later versions must be able to open a stored run.
-    if not found.schema:
-        _log.warning(
-            "the run began with bagua-jax 0.3.1 or earlier, and keeps its format. So "
-            "names of arrays and a custom outer optimizer are not checked, diverged "
-            "moves are not refused, sizes are rounded, and statistics go through the "
-            "outer optimizer. To change that, start a new store from `read_model`."
-        )
-    elif versions[0] != versions[1]:
+    if versions[0] != versions[1]:
         _log.warning(
             "the run began with bagua-jax %s, and this is %s. All learners that train "
             "at the same time should have the same version.",
@@ -174,7 +169,7 @@ def _first_fragment(own: Settings) -> list[Array]:
     return [own.arrays[k] for k in divide(own.arrays, own.stated["fragments"])[0]]
 
 
-def _texts(own: Settings) -> dict[str, str]:
+def _texts(own: Settings, spell: Callable[[str], str] = str) -> dict[str, str]:
     part = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in _first_fragment(own)]
     state = jax.eval_shape(own.optimizer.init, part)
     stated = {
@@ -182,7 +177,8 @@ def _texts(own: Settings) -> dict[str, str]:
         _LIBRARY: processes.environment()[_LIBRARY],
         **own.stated,
     }
-    texts = read_facts(write_facts({name: repr(x) for name, x in stated.items()}))
+    texts = {name: spell(repr(x)) for name, x in stated.items()}
+    texts = read_facts(write_facts(texts))
     return {"the model": model_text(own.arrays)} | texts
 
 
@@ -220,8 +216,8 @@ def _is_defined_by_its_name(compressor: Compressor | None) -> bool:
 
 def _compare_optimizers(own: Settings, run: Facts) -> str:
     """Describe how the outer optimizer differs from the run's; empty if it does not."""
-    theirs = run.schema.get("optimizer")
-    if not run.schema or (theirs is None and own.is_default_optimizer):
+    theirs = run.schema["optimizer"]
+    if theirs == [] or (theirs is None and own.is_default_optimizer):
         return ""
     if theirs is None:
         options = (own.stated[x] for x in ("outer_learning_rate", "outer_momentum"))

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Container
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from bagua_jax.asynchrony._islands.room import making_room
 from bagua_jax.asynchrony.stores import Store, Unreachable, patiently
@@ -20,6 +20,10 @@ from bagua_jax.asynchrony.stores import Store, Unreachable, patiently
 _log = logging.getLogger("bagua_jax.asynchrony.members")  # users configure this name
 _PREFIX = "learners"
 _BEATS_PER_LEASE = 8  # heartbeats per lease
+# A living learner hangs if it has taken no step for this many leases, and for this many
+# times the longest step of any learner.
+_HUNG_LEASES = 10
+_HUNG_STEPS = 5
 
 
 class Patience(threading.Event):
@@ -45,6 +49,25 @@ class Patience(threading.Event):
         return super().wait(timeout)
 
 
+class _Pace(NamedTuple):
+    """How long a learner's steps take, without its waits for other learners.
+
+    Time is counted in heartbeats, so that it stands still while the store is down or
+    the process is stopped.
+    """
+
+    steps: int = 0
+    step_s: float = 0.0  # of the step that is running
+    longest_step_s: float = 0.0  # of those that have ended
+
+    def after(self, report: dict[str, Any], seconds: float) -> "_Pace":
+        """Return the pace some seconds later, given the learner's report then."""
+        steps = report.get("steps", 0)
+        if steps != self.steps or report.get("waits"):
+            return _Pace(steps, 0.0, max(self.longest_step_s, self.step_s))
+        return self._replace(step_s=self.step_s + seconds)
+
+
 class Members:
     """A learner's number, and the other learners that are training.
 
@@ -53,15 +76,17 @@ class Members:
     that increases when another program takes the number, so that if two programs
     request the same number, exactly one gets it.
 
-    Other learners watch its step count, using their own clocks. They stop waiting for a
-    learner that takes no step for a lease, even if its process is alive.
+    Other learners watch its heartbeats, using their own clocks. They stop waiting for a
+    learner that is silent for a lease, or that only waits for other learners itself. A
+    learner that is alive but slow is waited for, until it counts as hung.
 
     Args:
         store: the store that the learners share.
         number: the number to take; ``None`` for the first free one.
-        lease_s: the length of a lease: the seconds without a step after which others
-            stop waiting for a learner.
-        report: returns statistics for the heartbeat, such as the steps taken.
+        lease_s: the length of a lease: the seconds without a heartbeat after which
+            others stop waiting for a learner.
+        report: returns statistics for the heartbeat, such as ``steps``, and ``waits``,
+            which is true while the learner waits for the moves of others.
         make_room: is called if the store is too full for the first heartbeat.
 
     Raises:
@@ -100,6 +125,8 @@ class Members:
         }
         self._beats, self._is_counted = 0, False
         self._progress: dict[int, tuple[Any, float]] = {}  # learner -> (progress, time)
+        self._pace = _Pace()
+        self._hung: set[str] = set()  # tokens
         self.failure: BaseException | None = None
         self._stop = threading.Event()
 
@@ -177,13 +204,17 @@ class Members:
                 f"Island: learner {self.number} was silent for so long that another "
                 "program took its number. Start it again with an unused number."
             )
+        self._pace = self._pace.after(self._report(), self.lease_s / _BEATS_PER_LEASE)
         self._write_heartbeat()
         terms.pop(self.number, None)
         others = _read_beats(self._store, terms)
         counted = {who: beat for who, beat in others.items() if beat.get("counts")}
         now = time.monotonic()
+        self._update_hung(counted)
         for who, beat in counted.items():
-            progress = beat["token"], beat.get("steps")
+            is_idle = beat.get("waits") or beat["token"] in self._hung
+            sign_of_work = None if is_idle else beat.get("beats")
+            progress = beat["token"], beat.get("steps"), sign_of_work
             if self._progress.get(who, (None,))[0] != progress:
                 self._progress[who] = progress, now
         if self._is_counted:
@@ -198,8 +229,23 @@ class Members:
         with self._write_lock:
             self._beats += 1
             beat = self._identity | {"beats": self._beats, "counts": self._is_counted}
-            text = json.dumps(beat | self._report()).encode()
+            text = json.dumps(beat | self._pace._asdict() | self._report()).encode()
             self._store.put(f"{_PREFIX}/{self.number}.{self._term}", text)
+
+    def _update_hung(self, others: dict[int, dict[str, Any]]) -> None:
+        """Find the learners whose process is alive, but has stopped to take steps."""
+        steps_s = [beat.get("longest_step_s", 0.0) for beat in others.values()]
+        longest_s = max([self._pace.longest_step_s, *steps_s])
+        limit_s = max(_HUNG_LEASES * self.lease_s, _HUNG_STEPS * longest_s)
+        hung = {k: x for k, x in others.items() if x.get("step_s", 0.0) > limit_s}
+        for who, beat in hung.items():
+            if beat["token"] not in self._hung:
+                _log.warning(
+                    "learner %d has taken no step for %.0f s, so the others go on "
+                    "without it. A larger lease_s allows longer pauses.",
+                    *(who, beat["step_s"]),
+                )
+        self._hung = {beat["token"] for beat in hung.values()}
 
     def _update_gone(self, others: dict[int, dict[str, Any]]) -> None:
         """Find silent learners.

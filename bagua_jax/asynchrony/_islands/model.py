@@ -78,7 +78,7 @@ def describe(
 
 
 def as_trained(arrays: Sequence[Array]) -> list[Array]:
-    """Return the arrays as a run of protocol 1 treats them: none is a statistic."""
+    """Return the arrays with none marked as a statistic."""
     return [x._replace(is_statistic=False) for x in arrays]
 
 

@@ -9,7 +9,7 @@ import statistics
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from bagua_jax.asynchrony._islands.records import Offer
+from bagua_jax.asynchrony._islands.records import Move
 
 FACTOR = 50.0
 """The default factor by which a move may exceed the usual ones."""
@@ -26,7 +26,7 @@ class Norms(NamedTuple):
     recent: Sequence[float] = ()  # the largest of each recent version that moved
     largest: float = 0.0  # of the whole run
 
-    def after(self, moves: Sequence[Offer]) -> "Norms":
+    def after(self, moves: Sequence[Move]) -> "Norms":
         """Add a version. Last moves are left out, because they may be short."""
         norm = max((move.norm for move in moves if not move.is_last), default=0.0)
         if not 0 < norm < math.inf:
@@ -35,12 +35,12 @@ class Norms(NamedTuple):
 
 
 def outliers(
-    moves: Sequence[Offer],
+    moves: Sequence[Move],
     norms: Norms,
     factor: float,
     model_norm: Callable[[], float],
     absent: Mapping[int, float],
-) -> dict[Offer, float]:
+) -> dict[Move, float]:
     """Find the moves to refuse among those of one version.
 
     A move is refused if its norm is above all of these:

@@ -38,52 +38,27 @@ class Move(NamedTuple):
     base: int  # the version that the learner started from
     size: float  # steps, samples or tokens in the move
     is_last: bool = False  # its learner has left, and waits for no version
-
-    @staticmethod
-    def of(name: str) -> "Move":
-        """Parse the name of a move's blob."""
-        return Move(*Offer.of(name))
-
-    @property
-    def name(self) -> str:
-        """The name of the blob, without the words for the move's step and norm."""
-        return _name(self[:4], self.is_last)
-
-
-class Offer(Move):
-    """A move with the rest of its name, which runs of protocol 1 do not have.
-
-    Attributes:
-        step: the run's step at the end of the move.
-        norm: the norm of the move, per round of local steps; 0 if it is unknown.
-    """
-
-    step: int | None = None
-    norm: float = 0.0
+    step: int | None = None  # the run's step at its end, if the name states that
+    norm: float = 0.0  # per round of local steps; 0 if it is unknown
 
     @staticmethod
     @functools.lru_cache(maxsize=1 << 12)  # the same names are listed repeatedly
-    def of(name: str) -> "Offer":
+    def of(name: str) -> "Move":
         """Parse the name of a move's blob."""
         numbers: list[Any] = [
             int(word) if word.isdigit() else float(word.replace("p", "."))
             for word in name.removesuffix(".last").split(".")[1:]
         ]
-        offer = Offer(*numbers[:4], is_last=name.endswith(".last"))
-        if numbers[4:]:
-            offer.step, offer.norm = numbers[4:]
-        return offer
+        learner, count, base, size, *notes = numbers
+        return Move(learner, count, base, size, name.endswith(".last"), *notes)
 
     @property
     def name(self) -> str:
         """The name of the blob."""
-        rest = () if self.step is None else (self.step, self.norm)
-        return _name((*self[:4], *rest), self.is_last)
-
-
-def _name(numbers: Sequence[float], is_last: bool) -> str:
-    words = (str(x).replace(".", "p").replace("+", "") for x in numbers)
-    return ".".join(["move", *words]) + ".last" * is_last
+        notes = () if self.step is None else (self.step, self.norm)
+        numbers = self.learner, self.count, self.base, self.size, *notes
+        words = (str(x).replace(".", "p").replace("+", "") for x in numbers)
+        return ".".join(["move", *words]) + ".last" * self.is_last
 
 
 class Record(NamedTuple):
@@ -98,7 +73,7 @@ class Record(NamedTuple):
 class Listing(NamedTuple):
     """The blobs that the store holds for one fragment of the model, by kind."""
 
-    moves: list[Offer]
+    moves: list[Move]
     rounds: set[int]
     states: list[int]
 
@@ -106,7 +81,7 @@ class Listing(NamedTuple):
     def of(cls, names: Sequence[str]) -> "Listing":
         """Group blob names by their first word."""
         names = sorted(names)
-        moves = sorted(map(Offer.of, _of_kind(names, "move")))
+        moves = sorted(map(Move.of, _of_kind(names, "move")))
         return cls(moves, set(numbered(names, "round")), numbered(names, "state"))
 
     @property

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from bagua_jax.asynchrony._islands.records import Listing, Offer
+from bagua_jax.asynchrony._islands.records import Listing, Move
 from bagua_jax.asynchrony._islands.states import States, is_full, nbytes
 from bagua_jax.asynchrony._messages import Layout
 from bagua_jax.asynchrony.stores import Store, Unreachable
@@ -31,7 +31,7 @@ class _Chain(Protocol):
     def finish_saving(self) -> None: ...
     def _save_unless_there(self) -> None: ...
     def _list(self) -> Listing: ...
-    def _unmerged(self, moves: list[Offer]) -> list[Offer]: ...
+    def _unmerged(self, moves: list[Move]) -> list[Move]: ...
 
 
 def making_room(act: Callable[[], Any], make_room: Callable[[], Any]) -> Any:
@@ -91,7 +91,7 @@ class Room:
         chain.finish_saving()
         chain._save_unless_there()
 
-    def save_before(self, chain: _Chain, move: Offer) -> None:
+    def save_before(self, chain: _Chain, move: Move) -> None:
         """Save the awaited state. If it does not fit, drop the move for a retry."""
 
         def take_back() -> None:

@@ -232,7 +232,7 @@ class States:
             if data := blobs.get(name) or self._store.get(self._path(name)):
                 with contextlib.suppress(Damaged):
                     records[k] = unseal(name, data)
-        self._store.put(self._path(f"history.{oldest}"), _history(records), once=True)
+        self._store.put(self._path(f"history.{oldest}"), seal(records), once=True)
         self._drop(
             name
             for last, k in rounds.items()
@@ -315,7 +315,7 @@ class States:
         )
         records = {k: record for k, record in records.items() if k >= archived}
         # This write also makes the deletions durable in a folder.
-        self._store.put(self._path(f"history.{version}"), _history(records))
+        self._store.put(self._path(f"history.{version}"), seal(records))
         self._drop(later("history"))
 
     def _path(self, name: str) -> str:
@@ -339,11 +339,6 @@ def places(store: Store) -> Iterator[str]:
     while store.names(str(fragment)):
         yield str(fragment)
         fragment += 1
-
-
-def _history(records: dict[int, dict[str, Any]]) -> bytes:
-    # It has no checksum, because earlier versions read every key as a version.
-    return json.dumps(records).encode()
 
 
 def _moves_of(record: dict[str, Any]) -> list[str]:

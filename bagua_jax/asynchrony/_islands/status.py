@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple
 
 from bagua_jax.asynchrony._islands.members import read_members
 from bagua_jax.asynchrony._islands.records import (
-    Offer,
+    Move,
     numbered,
     open_for_reading,
     read_fields,
@@ -104,7 +104,7 @@ def read_status(
     last, (norms, refused) = fragments[0], _norms_and_refusals(fragments)
     moves, latest = collections.Counter[int](), collections.Counter[int]()
     for version, record in last.items():
-        for move in map(Offer.of, record["moves"]):
+        for move in map(Move.of, record["moves"]):
             moves[move.learner] += 1
             latest[move.learner] = max(latest[move.learner], version - move.base)
     learners = []
@@ -150,9 +150,9 @@ def _norms_and_refusals(
     for records in fragments:
         newest = {}
         for record in records.values():
-            outliers = [Offer.of(name) for name in record.get("refused", ())]
+            outliers = [Move.of(name) for name in record.get("refused", ())]
             refused.update(move.learner for move in outliers)
-            moves = [*map(Offer.of, record["moves"]), *outliers]
+            moves = [*map(Move.of, record["moves"]), *outliers]
             newest |= {x.learner: x.norm for x in moves if x.step is not None}
         norms |= {k: math.hypot(norms.get(k, 0.0), x) for k, x in newest.items()}
     return norms, refused

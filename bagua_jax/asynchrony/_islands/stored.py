@@ -1,10 +1,8 @@
 """Read the model of a stored run, or return the run to an older version."""
 
-import ast
 import functools
 import logging
 import os
-import re
 import secrets
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -35,9 +33,9 @@ from bagua_jax.asynchrony.stores import Store, until_changed
 from bagua_jax.averaging import averaging
 
 _log = logging.getLogger("bagua_jax.asynchrony.islands")
-_LEASE_S = 10.0  # the default of `Island`; heartbeats of 0.3.1 do not state theirs
+_LEASE_S = 10.0  # the default of `Island`, for a heartbeat that does not state its own
 _READER = (1 << 16) - 1  # the number under which a reader follows the records
-_CURE = "To save the newest, join with the run's settings, and leave at once."
+_CURE = "To save the newest, join with the run's settings, and leave at once"
 
 
 class Stored(NamedTuple):
@@ -45,6 +43,14 @@ class Stored(NamedTuple):
 
     arrays: dict[str, np.ndarray]  # by path, in float32 or wider
     version: int
+
+
+class _Fragment(NamedTuple):
+    """The arrays of one fragment at a version, and whether the run has no later one."""
+
+    version: int
+    leaves: list[np.ndarray]
+    is_newest: bool = True
 
 
 def read_model(
@@ -59,8 +65,8 @@ def read_model(
     The run may be finished, interrupted or active, and its settings are not needed.
     The newest saved state is read, and the moves after it are merged. That is not
     possible with a custom outer optimizer, exchange or compressor, a nested compressor,
-    or an aggregator. The result is then the newest saved state, with a warning if that
-    is not the newest version. The last learner to leave always saves that version.
+    or an aggregator. Such a run can be read only at its saved versions. The last
+    learner to leave always saves the newest one.
 
     Args:
         store: the run's store, as :class:`Island` takes it.
@@ -76,7 +82,8 @@ def read_model(
     Raises:
         FileNotFoundError: if the store holds no run.
         ValueError: if ``like`` differs from the run's model, naming the first array
-            that does; or if the store has no whole state of that version.
+            that does; if the store has no whole state of that version; or if only a
+            learner can compute the newest version.
 
     Example:
         >>> import tempfile
@@ -106,23 +113,29 @@ def read_stored(
     where: Any, like: Any, version: int | None, secret: bytes | None, caller: str
 ) -> Stored:
     """Read a model as :func:`read_model` does, with its version."""
-    store, facts = open_run(where, secret, caller)
-    arrays, count = _arrays(facts, like, caller), facts.value("fragments")
+    own = None if like is None else model.arrays_of(like, caller)
+    store, facts = open_run(where, secret, caller, own)
+    _require_arrays(facts, own, caller)
+    arrays, count = facts.arrays, facts.value("fragments")
     store = _Overlay(store)
     if version is not None:
         _return_to(store, facts, arrays, version, caller)
     leaves: dict[int, np.ndarray] = {}
-    versions = []
+    versions, is_whole = [], True
     is_idle = functools.cache(lambda: running(store, _LEASE_S) is None)
     for p, indices in enumerate(model.divide(arrays, count)):
         part = [arrays[k] for k in indices]
-        reached, found = _read_fragment(store, str(p), part, facts, is_idle, caller)
-        leaves |= dict(zip(indices, found, strict=True))
-        versions.append(reached)
-    if version not in (None, min(versions)):
+        found = _read_fragment(store, str(p), part, facts, is_idle, caller)
+        leaves |= dict(zip(indices, found.leaves, strict=True))
+        versions.append(found.version)
+        is_whole &= found.is_newest
+    if not is_whole or version not in (None, min(versions)):
+        wanted = "the newest version" if version is None else f"version {version}"
         raise ValueError(
-            f"{caller}: version {version} is not a saved state, and its moves cannot "
-            f"be merged here. Read version {min(versions)}."
+            f"{caller}: {wanted} is not saved, and only a learner can compute it, "
+            "because the run has a custom outer optimizer, exchange or compressor. "
+            f"{_CURE}. Or ask for the saved version {min(versions)}, with "
+            f"version={min(versions)} or `export --version {min(versions)}`."
         )
     return Stored({x.path: leaves[k] for k, x in enumerate(arrays)}, min(versions))
 
@@ -166,11 +179,13 @@ def rewind(
     _return_to(opened, facts, facts.arrays, version, "rewind")
 
 
-def open_run(where: Any, secret: bytes | None, caller: str) -> tuple[Store, Facts]:
+def open_run(
+    where: Any, secret: bytes | None, caller: str, own: list[model.Array] | None = None
+) -> tuple[Store, Facts]:
     """Open a store without changing it; raise if it holds no run."""
     store = open_for_reading(where, secret)
     try:
-        facts = run_facts.read(store, caller)
+        facts = run_facts.read(store, caller, own)
     except NotADirectoryError:
         facts = None
     if facts is None:
@@ -181,42 +196,26 @@ def open_run(where: Any, secret: bytes | None, caller: str) -> tuple[Store, Fact
     return store, facts
 
 
-def _arrays(facts: Facts, like: Any, caller: str) -> list[model.Array]:
-    """Describe the run's arrays, and check that ``like`` has them."""
+def _require_arrays(facts: Facts, own: list[model.Array] | None, caller: str) -> None:
+    """Check that the run describes its arrays, and that a reader has the same."""
     run = facts.arrays
-    if like is None:
-        return run or _unnamed_arrays(facts, caller)
-    own = model.arrays_of(like, caller)
-    if run:
-        alike = [
-            x._replace(dtype=y.dtype, is_statistic=y.is_statistic)
-            for x, y in zip(own, run, strict=False)
-        ]
-        differs = model.first_difference(alike + own[len(run) :], "like", run)
-    else:
-        mine, theirs = run_facts.model_text(own), facts.stated["the model"]
-        differs = (
-            mine != theirs
-        ) * f"the model is {mine} in like and {theirs} in the run"
+    if own is None:
+        if not run:
+            raise ValueError(
+                f"{caller}: the store does not describe the arrays of its model. Call "
+                "asynchrony.read_model(store, like) with the learners' parameters."
+            )
+        return
+    alike = [
+        x._replace(dtype=y.dtype, is_statistic=y.is_statistic)
+        for x, y in zip(own, run, strict=False)
+    ]
+    differs = model.first_difference(alike + own[len(run) :], "like", run)
+    mine, theirs = run_facts.model_text(run), facts.stated["the model"]
+    if mine != theirs:
+        differs = f"the model is {mine} in like and {theirs} in the run"
     if differs:
         raise ValueError(f"{caller}: {differs}. Pass the learners' parameters.")
-    return run or own
-
-
-def _unnamed_arrays(facts: Facts, caller: str) -> list[model.Array]:
-    """Describe the arrays of a run of protocol 1, with their positions as paths."""
-    try:
-        kinds = re.findall(r"(\w+)(\[[\d, ]*\])", facts.value("the model"))
-    except ValueError:  # the text was shortened
-        raise ValueError(
-            f"{caller}: the run began with bagua-jax 0.3.1 or earlier, which did not "
-            "record its arrays. Call asynchrony.read_model(store, like) with the "
-            "learners' parameters."
-        ) from None
-    return [
-        model.Array(f"[{k}]", dtype, ast.literal_eval(shape))
-        for k, (dtype, shape) in enumerate(kinds)
-    ]
 
 
 def _shapes(arrays: Sequence[model.Array]) -> list[jax.ShapeDtypeStruct]:
@@ -272,31 +271,20 @@ def _read_fragment(
     facts: Facts,
     is_idle: Callable[[], bool],
     caller: str,
-) -> tuple[int, list[np.ndarray]]:
-    """Return the newest version of a fragment that can be read, and its arrays."""
+) -> _Fragment:
+    """Return the newest version of a fragment that can be read."""
     version, heard, leaves = _read_newest_state(store, place, part, caller)
     found = Listing.of(store.names(place))
     waiting = any(x.count > heard.get(str(x.learner), 0) for x in found.moves)
-    if version >= found.newest and not waiting:
-        return version, leaves
-    is_known = facts.schema or _leads_to(store, place, part, facts, version, leaves)
-    merged = _follow_records(store, place, part, facts, is_idle) if is_known else None
+    if version >= found.newest and not (waiting and is_idle()):
+        return _Fragment(version, leaves)
+    can_merge = facts.schema["is_plain"]
+    if can_merge is None:
+        can_merge = _leads_to(store, place, part, facts, version, leaves)
+    merged = _follow_records(store, place, part, facts, is_idle) if can_merge else None
     if merged and merged[0] >= version:
-        if not facts.schema:
-            _log.warning(
-                "%s: the run began with bagua-jax 0.3.1 or earlier. Its last moves "
-                "were merged with its outer_learning_rate and outer_momentum, which is "
-                "wrong if it had a custom outer_optimizer. %s",
-                *(caller, _CURE),
-            )
-        return merged
-    behind = f"version {found.newest}" if found.newest > version else "later moves"
-    _log.warning(
-        "%s: this is the saved version %d of fragment %s. The run has %s, which only a "
-        "learner can compute. %s",
-        *(caller, version, place, behind, _CURE),
-    )
-    return version, leaves
+        return _Fragment(*merged)
+    return _Fragment(version, leaves, is_newest=False)
 
 
 def _read_newest_state(
@@ -331,10 +319,15 @@ def _leads_to(
 ) -> bool:
     """Whether the stated settings lead to a saved model from the state before it.
 
-    A run of protocol 1 does not record whether its outer optimizer was a custom one.
-    Without an older state there is nothing to test, and the result is true.
+    Without an older state there is nothing to test. The result is then true, with a
+    warning.
     """
     if Listing.of(store.names(place)).states[0] >= version:
+        _log.warning(
+            "the store does not say if its run had a custom outer_optimizer. Its last "
+            "moves are merged with its outer_learning_rate and outer_momentum. %s.",
+            _CURE,
+        )
         return True
     store = _Overlay(store)
     States(store, place).cut(version)
@@ -380,12 +373,7 @@ def _follow_records(
 def _arithmetic(part: Any, is_statistic: bool, facts: Facts) -> OuterSteps | None:
     """Return the computations that a run's facts describe; ``None`` if they do not."""
     try:
-        name = facts.value("compressor")
-        # The name of a table does not state its values.
-        is_plain = facts.value("weighted") and not (name or "").startswith("table")
-        if not facts.schema.get("is_plain", is_plain):
-            return None
-        compressor = run_facts.compressor_of(name)
+        compressor = run_facts.compressor_of(facts.value("compressor"))
         exchange = averaging(
             "read_model",
             compressor,

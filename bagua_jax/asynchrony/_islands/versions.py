@@ -48,6 +48,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from bagua_jax._internal.old_versions.islands import todays_head
 from bagua_jax.asynchrony._islands.arithmetic import Arithmetic, host_arrays, is_linear
 from bagua_jax.asynchrony._islands.blocks import reopen_blocks
 from bagua_jax.asynchrony._islands.members import Members
@@ -57,7 +58,6 @@ from bagua_jax.asynchrony._islands.records import (
     Dropped,
     Listing,
     Move,
-    Offer,
     Record,
     numbered,
     read_records,
@@ -105,7 +105,6 @@ class Rules(NamedTuple):
         local_steps: steps in a round, for moves that do not state their step.
         refuse_above: the factor of :func:`outliers`.
         keep_states: number of older states to keep; ``None`` for the run's number.
-        has_notes: whether names of moves state step and norm, as in protocol 2.
     """
 
     quorum: int | None = None
@@ -117,7 +116,6 @@ class Rules(NamedTuple):
     local_steps: int = 1
     refuse_above: float = math.inf
     keep_states: int | None = None
-    has_notes: bool = False
 
 
 def _shapes(tree: Any) -> tuple[jax.ShapeDtypeStruct, ...]:
@@ -156,6 +154,7 @@ class Chain:
         merged: the moves of the last merged record.
         step: the run's step: the largest at the end of a move.
         refusal: why this learner's last move was refused; empty if it was not.
+        lacks_moves: whether the next record waits for the moves of other learners.
         room: the space of this fragment in the store.
     """
 
@@ -172,16 +171,17 @@ class Chain:
         self._store, self._place, self._steps = store, place, steps
         self._facts, self._members, self._rules = facts, members, rules
         self.outer, self.version = steps.start(part), 0
-        self.merged: list[Offer] = []
+        self.merged: list[Move] = []
         self.step, self._norms, self.refusal = 0, Norms(), ""
         self._latest_norms: dict[int, float] = {}  # of each learner, accepted or not
         self._states, self._has_joined = States(store, place), False
         self._damaged: dict[int, str] = {}  # states that failed a check, and how
         # Where the chain could not be followed (version, digest), and since when.
         self._stuck: tuple[tuple[int, str], float] | None = None
-        self._awaited: Offer | None = None  # the move whose record this learner awaits
+        self._awaited: Move | None = None  # the move whose record this learner awaits
         self._awaited_since, self._remind_at = 0.0, 0.0
         self._was_late = False
+        self.lacks_moves = False
         # Maps each learner to the count of its last merged move.
         self._merged_counts: dict[str, int] = {}
         self._last_digest = "start"  # digest of the last record
@@ -189,9 +189,9 @@ class Chain:
         # The last model update that this learner sent. It is None if the write had to
         # be repeated, because the blob may then remain in the store after its record
         # was deleted.
-        self._last_move: Offer | None = None
+        self._last_move: Move | None = None
         self._quorum_since: float | None = None
-        self._messages: dict[Offer, bytes] = {}  # own moves, and those fetched early
+        self._messages: dict[Move, bytes] = {}  # own moves, and those fetched early
         # The version at which this learner's outer state differed from the digest in a
         # record.
         self._differs_at: int | None = None
@@ -266,7 +266,6 @@ class Chain:
             self._report_refusal(move, refused[move])
             return False
         arrays = tuple(map(np.asarray, message))
-        # Readers of protocol 1 ignore the two fields that hold the checksum.
         head = Message(Kind.GIVE, move.learner, move.count, base + 1)
         head = head._replace(steps=_checksum(arrays), finished=True)
         data = encode(head._replace(arrays=arrays), self._layout_of(move))
@@ -311,14 +310,14 @@ class Chain:
             self._follow_until(is_done)
         else:
             self.retry(self._follow)
-        self._awaited = None
+        self._awaited, self.lacks_moves = None, False
 
     @property
     def newest(self) -> int:
         """The newest version in the store, when it was last listed."""
         return self._listing(self._names).newest
 
-    def waiting(self) -> list[Offer]:
+    def waiting(self) -> list[Move]:
         """Merge all records that are in the store; return the moves that have none."""
         self._is_synced = False
         self.retry(self._sync_with_store)
@@ -382,14 +381,10 @@ class Chain:
 
     def _offer(
         self, base: int, size: float, is_last: bool, step: int, norm: float
-    ) -> Offer:
-        if not self._rules.has_notes:
-            size = max(round(size), 1)
+    ) -> Move:
         size = int(size) if size == int(size) else size
-        move = Offer(self._number, self._count + 1, base, size, is_last)
-        if self._rules.has_notes:
-            move.step, move.norm = step, float(f"{norm:.4g}")
-        return move
+        norm = float(f"{norm:.4g}")
+        return Move(self._number, self._count + 1, base, size, is_last, step, norm)
 
     def _layout_of(self, move: Move) -> Layout:
         if move.is_last and self._is_last_move_exact:
@@ -433,7 +428,7 @@ class Chain:
             if name.startswith(tuple(replaced)) and name not in marks:
                 self._store.drop(f"{self._place}/{name}")
 
-    def _send_at_once(self, move: Offer, data: bytes) -> bool:
+    def _send_at_once(self, move: Move, data: bytes) -> bool:
         """Try to write a move in one round trip; return whether it was written.
 
         It is not written if it is too many versions late, if the store may have been
@@ -450,7 +445,7 @@ class Chain:
         waits = not (move.is_last or self._has_quorum(waiting))
         return self._fetch_news(_PAUSE_S if waits else 0.0, write)
 
-    def _give_way_to_state(self, move: Offer, data: bytes) -> None:
+    def _give_way_to_state(self, move: Move, data: bytes) -> None:
         """Save the awaited state, if need be in the room that this move has taken."""
         self._last_move = None
         self._follow()
@@ -459,7 +454,7 @@ class Chain:
         is_missing = self._unmerged([move]) and move.name not in self._names
         self._fetch_news(write=Write(move.name, data) if is_missing else None)
 
-    def _has_arrived(self, move: Offer, found: Listing) -> bool:
+    def _has_arrived(self, move: Move, found: Listing) -> bool:
         """Whether this model update is in the store, although no reply confirmed it."""
         self.retry(self._follow)
         is_merged = self._merged_counts.get(str(move.learner), 0) >= move.count
@@ -563,6 +558,8 @@ class Chain:
 
         Return how many seconds the caller may wait for the store to change.
         """
+        if found.newest > self.version:
+            self.lacks_moves = False
         if self._must_load_state(found):
             self._load_newest_state(found)
         elif max(found.rounds, default=-1) >= self.version:
@@ -628,7 +625,7 @@ class Chain:
             self._names, self._blobs = self._store.names(self._place), {}
             self._damaged = {k: x for k, x in self._damaged.items() if k <= here[0]}
 
-    def _unmerged(self, moves: Iterable[Offer]) -> list[Offer]:
+    def _unmerged(self, moves: Iterable[Move]) -> list[Move]:
         heard = {int(learner): count for learner, count in self._merged_counts.items()}
         return [move for move in moves if move.count > heard.get(move.learner, 0)]
 
@@ -658,7 +655,8 @@ class Chain:
         """Write the next record if enough moves have arrived."""
         waiting = self._unmerged(found.moves)
         senders = {move.learner for move in waiting if not move.is_last}
-        if not self._has_quorum(waiting):
+        self.lacks_moves = not self._has_quorum(waiting)
+        if self.lacks_moves:
             self._quorum_since = None
             self._explain_wait(self._missing_at_start(waiting), senders)
             return self._prefetch(waiting, _LONGEST_WAIT_S)
@@ -687,7 +685,7 @@ class Chain:
             "learner %d has waited %.0f s for %s.", self._number, waited_s, what
         )
 
-    def _write_record(self, waiting: Sequence[Offer]) -> None:
+    def _write_record(self, waiting: Sequence[Move]) -> None:
         refused = self._outliers(waiting)
         moves = sorted(waiting, key=lambda move: move.is_last)
         # The count of each learner's last move.
@@ -709,7 +707,7 @@ class Chain:
             # with the write shows whether it has already been archived.
             self._blobs[name] = data
 
-    def _outliers(self, moves: Sequence[Offer]) -> dict[Offer, float]:
+    def _outliers(self, moves: Sequence[Move]) -> dict[Move, float]:
         def model_norm() -> float:
             count = len(jax.tree.leaves(self.outer.model))
             arrays = zip(
@@ -723,7 +721,7 @@ class Chain:
             moves, self._norms, self._rules.refuse_above, model_norm, absent
         )
 
-    def _report_refusal(self, move: Offer, usual: float) -> None:
+    def _report_refusal(self, move: Move, usual: float) -> None:
         why = (
             f"the move of learner {move.learner} up to step {move.step} has the norm "
             f"{move.norm:.3g}, and the usual norm is {usual:.3g}"
@@ -732,7 +730,7 @@ class Chain:
             self.refusal = why
         _log.warning("learner %d: %s. It is refused as diverged.", self._number, why)
 
-    def _report_late(self, move: Offer, newest: int) -> None:
+    def _report_late(self, move: Move, newest: int) -> None:
         """Log the first move that is too late, and a last one."""
         if move.is_last or not self._was_late:
             _log.warning(
@@ -742,7 +740,7 @@ class Chain:
             )
         self._was_late = True
 
-    def _prefetch(self, moves: Sequence[Offer], wait_s: float) -> float:
+    def _prefetch(self, moves: Sequence[Move], wait_s: float) -> float:
         """Fetch one move before its record exists, if the memory budget allows.
 
         Return how many seconds the caller may wait for the store to change.
@@ -769,8 +767,8 @@ class Chain:
             return False
         if "state" in record:
             self._save_or_check_state(record)
-        moves = [Offer.of(name) for name in record["moves"]]
-        refused = {Offer.of(k): x for k, x in record.get("refused", {}).items()}
+        moves = [Move.of(name) for name in record["moves"]]
+        refused = {Move.of(k): x for k, x in record.get("refused", {}).items()}
         if moves:
             last = sum(move.is_last for move in moves)
             exact = {"exact": last} if self._is_last_move_exact else {}
@@ -803,7 +801,7 @@ class Chain:
         total = sum(sizes)
         return [len(moves) * size / total if total else 1.0 for size in sizes]
 
-    def _read(self, moves: Sequence[Offer]) -> Iterator[tuple[np.ndarray, ...]]:
+    def _read(self, moves: Sequence[Move]) -> Iterator[tuple[np.ndarray, ...]]:
         """Yield the messages one by one, so that few are in memory at a time."""
         for move in moves:
             data = self._messages.get(move) or self._get(move.name)
@@ -913,8 +911,8 @@ class Chain:
                 continue
             self.version, self._merged_counts = version, head["heard"]
             self._last_digest, self._quorum_since = head["before"], None
-            self.step = head.get("step", version * self._rules.local_steps)
-            self._norms = Norms(*head.get("norms", ()))
+            head = todays_head(head, version, self._rules.local_steps)
+            self.step, self._norms = head["step"], Norms(*head["norms"])
             self._differs_at, self._blobs = None, {}
             self._forget_merged()
             return True

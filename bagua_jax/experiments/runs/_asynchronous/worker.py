@@ -3,7 +3,7 @@
 import contextlib
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -199,6 +199,8 @@ def work(
             replica = asynchrony.Replica(params, steps, setting.staleness)
             mixing = _make_mixer(run, setting, worker, replica, log, secret)
         joined = contextlib.ExitStack()
+        if is_island:
+            joined.enter_context(_as_errors_of_the_run(worker))
         try:
             joined.enter_context(mixing)
         except ValueError as error:  # running peers have other settings
@@ -293,10 +295,21 @@ class _IslandReplica:
                 raise
             self.params = self._island.params
             self.signal = getattr(stop, "number", signal.SIGINT)
-        except FloatingPointError as error:
-            raise Diverged(f"worker {self._island.learner}: {error}") from None
         self.steps += 1
         return loss
+
+
+@contextlib.contextmanager
+def _as_errors_of_the_run(worker: int) -> Iterator[None]:
+    """Translate the errors of an island's steps, and of its last move."""
+    try:
+        yield
+    except Diverged:
+        raise
+    except FloatingPointError as error:
+        raise Diverged(f"worker {worker}: {error}") from None
+    except asynchrony.Unreachable as error:
+        raise RunError(f"worker {worker} cannot send its last steps: {error}") from None
 
 
 def _make_island(

@@ -1,0 +1,61 @@
+"""Stores of islands that a release wrote open, and continue with the same numbers."""
+
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+from compatibility import island_stores as program
+
+from bagua_jax import compressors
+from bagua_jax.asynchrony import Island, read_model, read_records, rewind
+
+HERE = Path(__file__).parent
+RELEASES = sorted(path.parent.name for path in HERE.glob("*/islands.tar.xz"))
+
+
+def unpack(release, folder):
+    with tarfile.open(HERE / release / "islands.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder)
+    with np.load(folder / "models.npz") as models:
+        return dict(models)
+
+
+def assert_close(found, expected):
+    np.testing.assert_allclose(program.flat(found), expected, rtol=1e-5, atol=1e-6)
+
+
+@pytest.mark.release_except("b940e6ae-*", "7a456a10-*", "*-default")
+@pytest.mark.parametrize("name", program.RUNS)
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_store_opens_and_continues(tmp_path, release, name):
+    models, store = unpack(release, tmp_path), tmp_path / name
+    like, options, steps = program.RUNS[name]
+    assert len(read_records(store)) == steps // 2
+    if "outer_optimizer" in options:
+        with pytest.raises(ValueError, match="only a learner can compute"):
+            read_model(store, like)
+    else:
+        assert_close(read_model(store, like), models[name])
+        assert_close(list(read_model(store).values()), models[name])
+    stored, continued = program.train(store, name, 4, learners=1)
+    assert_close(stored, models[name])
+    assert_close(continued, models[f"{name} continued"])
+
+
+def test_a_store_without_names_checks_the_shapes_and_can_be_rewound(tmp_path):
+    models, store = unpack("b940e6ae", tmp_path), tmp_path / "default"
+    with pytest.raises(ValueError, match="the model is .* in like"):
+        read_model(store, program.STATISTICS)
+    program.train(store, "default", 2, learners=1)
+    assert_close(read_model(store, program.WEIGHTS, version=7), models["default"])
+    rewind(store, 7)
+    assert_close(read_model(store, program.WEIGHTS), models["default"])
+
+
+def test_a_new_default_does_not_join_a_store_with_the_old_one(tmp_path):
+    unpack("7a456a10", tmp_path)
+    options = program.USUAL | {"compressor": compressors.blockwise(4)}
+    with pytest.raises(ValueError, match=r"keep_zero=False\)' in the run"):
+        Island(tmp_path / "four_bits", program.WEIGHTS, **options)

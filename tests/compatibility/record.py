@@ -112,6 +112,7 @@ if __name__ == "__main__":
         for name in ("sampled_runs.py", "own_runs.py", "places.py"):
             script = Path(__file__).with_name(name)
             subprocess.run([sys.executable, script, folder], check=True)
+        importlib.import_module("island_stores").record(folder / "islands.tar.xz")
         launch = [sys.executable, "-m", f"{PACKAGE}.experiments", "launch"]
         script = Path(__file__).with_name("elastic_copies.py")
         program = [sys.executable, script, folder / "copies.tar.xz"]

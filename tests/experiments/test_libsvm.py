@@ -66,7 +66,6 @@ def load(tmp_path, monkeypatch):
         lambda x, y: b"# a title\n\n" + text(x, y, first=0).rstrip(),
         lambda x, y: b"\xef\xbb\xbf" + text(x, y).replace(b"\n", b" \r\n"),
         lambda x, y: b"# a title\r" + text(x, y).replace(b"\n", b"\r"),
-        lambda x, y: gzip.compress(text(x, y).decode().encode("utf-16")),
         lambda x, y: text(x, y).replace(b" ", b"\t") + b"\n\n",
     ],
 )
@@ -82,6 +81,7 @@ def test_files_are_read_as_they_are_published(load, write):
 @pytest.mark.parametrize(
     ("content", "words"),
     [
+        ("1 1:1\n".encode("utf-16"), "Save it as UTF-8"),
         (b"1 1:1\n2 1:2\n3 2:1\n", "two labels, and file has 3: 1, 2, 3"),
         (b"1 1:1\n\n-1 1:2,5\n", "file, line 3: must be a label and pairs"),
         (b"a,b\n1,2\n", "file, line 1: must be a label and pairs"),

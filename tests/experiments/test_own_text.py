@@ -36,7 +36,7 @@ def test_files_are_read_as_bytes_in_the_order_of_their_names(books):
     assert one.labels == [*range(len(one.sections))]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_encoding_and_line_endings_do_not_change_the_text(books, encoding):
     clean = corpus.read_corpus(str(books / "b2.txt"), "", 33)
     text = (books / "b2.txt").read_text("utf-8").replace("\n", "\r\n")

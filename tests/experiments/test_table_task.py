@@ -54,7 +54,7 @@ FORMS = {
 
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_of_a_table_gives_the_same_samples(form, file):
-    found = read_samples(file(FORMS[form], "utf-16" if form == "tabs" else "utf-8"))
+    found = read_samples(file(FORMS[form], "utf-8-sig" if form == "tabs" else "utf-8"))
     np.testing.assert_array_equal(found.x, X)
     np.testing.assert_array_equal(found.y, Y)
     assert found.label == ("3" if form == "no header" else "kind")

@@ -52,24 +52,25 @@ def test_workers_with_unequal_padding_take_the_step_of_the_whole_batch(tmp_path)
 
 
 @pytest.mark.parametrize(
-    ("raw", "text"),
+    ("raw", "place"),
     [
-        (GREEK.encode()[:-1], GREEK[:-1]),
-        (GREEK.encode()[1:], GREEK[1:]),
-        ("“CAFÉ” à 5 €".encode("cp1252"), "“CAFÉ” à 5 €"),
+        (GREEK.encode()[:-1], "line 1 has the byte 0xce"),
+        ("a\ncafé".encode("cp1252"), "line 2 has the byte 0xe9"),
+        ("a".encode("utf-16"), "line 1 has the byte 0xff"),
+        ("a".encode("utf-16-le"), "line 1 has the byte 0x00"),
     ],
-    ids=["head", "tail", "Windows"],
+    ids=["cut", "Windows", "UTF-16", "UTF-16 without a mark"],
 )
-def test_a_cut_letter_does_not_change_the_encoding(raw, text, tmp_path):
+def test_a_file_that_is_not_utf8_is_refused_with_its_line(raw, place, tmp_path):
     (tmp_path / "a.txt").write_bytes(raw)
-    assert tabular.read_text(tmp_path / "a.txt") == text
+    with pytest.raises(ValueError, match=f"a.txt: .* {place}. Save it as UTF-8"):
+        tabular.read_text(tmp_path / "a.txt")
 
 
-def test_a_stray_byte_is_named_and_text_has_its_own_limit(tmp_path, monkeypatch):
+def test_text_has_its_own_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(tabular, "MAX_BYTES", 100)
-    (tmp_path / "a.txt").write_bytes(b"\ncaf\xe9 " + GREEK.encode())
-    with pytest.warns(UserWarning, match="1 of its bytes, first in line 2"):
-        corpus = read_corpus(str(tmp_path), "", 20)
+    (tmp_path / "a.txt").write_text("\ncafé " + GREEK, "utf-8")
+    corpus = read_corpus(str(tmp_path), "", 20)
     assert corpus.sections[0].tobytes().decode() == "\ncafé ένα δύο"
 
 

@@ -2,8 +2,7 @@
 
 Cells may be separated by commas, semicolons, tabs, blanks or the bars of Markdown.
 Tables may have decimal commas, units in cells or titles, names in a header row and
-column, title rows, and any common encoding. Ambiguous tables raise an error that names
-the line.
+column, and title rows. Ambiguous tables raise an error that names the line.
 """
 
 import collections
@@ -122,7 +121,7 @@ class Matrix(NamedTuple):
 
 
 def read_text(path: str | Path) -> str:
-    r"""Read a text file in UTF-8, UTF-16 with a byte order mark, or Windows-1252.
+    """Read a text file in UTF-8.
 
     Raises:
         ValueError: if it is longer than ``MAX_BYTES`` or not a text file.

@@ -18,6 +18,8 @@ from typing import IO, Any
 
 import numpy as np
 
+from bagua_jax._internal.text import decoding
+
 _OPENERS = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}
 _NUMBER = rb"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
 _LINE = re.compile(rb"%s(?:\s+(?:\d+|qid):%s)*+" % (_NUMBER, _NUMBER))
@@ -78,12 +80,8 @@ def _opened(path: str, only_start: bool = False) -> Iterator[IO[bytes]]:
         start = file.peek(3)
         for kind in (kind for x, kind in _ARCHIVES.items() if start.startswith(x)):
             raise OSError(f"it is packed with {kind}. Unpack it first")
-        is_utf16 = start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        if is_utf16 or re.search(rb"\r[^\r\n]", start):  # lines may end with CR alone
-            text = io.TextIOWrapper(
-                file, "utf-16" if is_utf16 else "utf-8-sig", "replace"
-            )
-            file = io.BytesIO(text.read().encode())
+        if b"\0" in start or re.search(rb"\r[^\r\n]", start):  # scikit-learn fails
+            file = io.BytesIO(decoding.text_of(file.read(), path).encode())
         elif start.startswith(codecs.BOM_UTF8):
             file.read(3)
         yield file

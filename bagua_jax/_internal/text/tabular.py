@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from bagua_jax._internal.text import decoding
+from bagua_jax._internal.text.units import SECONDS_PER_UNIT
 
 __all__ = [
     "MAX_BYTES",
@@ -46,14 +47,9 @@ MAX_SIDE = 4_096
 """Maximum number of rows of a matrix, and of workers in an experiment."""
 
 TIME, RATE = "time", "rate"
-_SECONDS_PER_UNIT = {
-    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
-    **dict.fromkeys(("ms", "msec", "msecs", "millisecond", "milliseconds"), 1e-3),
-    **dict.fromkeys(("us", "\u00b5s", "\u03bcs", "usec", "microseconds"), 1e-6),
-    **dict.fromkeys(("ns", "nsec", "nanosecond", "nanoseconds"), 1e-9),
-}
 _PREFIXES = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 _RATE_UNIT = re.compile(r"([kmgt]?)(i?)(b|bits?|B|bytes?)(?:/s|/sec|ps)", re.IGNORECASE)
+_OTHER_WORDS = {"min", "Min", "MIN", "h"}  # in a title they rarely mean a time
 _EMPTY_CELLS = {"", "-", "\u2013", "\u2014"}
 _LETTERS = r"[A-Za-z\u00b5\u03bc/]+"
 _CELL = re.compile(
@@ -261,7 +257,7 @@ def quantity(unit: str) -> Quantity | None:
         >>> quantity("ms"), quantity("Gbit/s").scale, quantity("MB/s").scale
         (Quantity(kind='time', scale=0.001), 125000000.0, 1000000.0)
     """
-    if scale := _SECONDS_PER_UNIT.get(unit if len(unit) < 3 else unit.lower()):
+    if scale := SECONDS_PER_UNIT.get(unit if len(unit) < 3 else unit.lower()):
         return Quantity(TIME, scale)
     if found := _RATE_UNIT.fullmatch(unit):
         prefix, binary, amount = found.groups()
@@ -280,11 +276,12 @@ def unit_in(text: str) -> Quantity | None:
     Example:
         >>> unit_in("Round-trip time in ms").scale, unit_in("in seconds (ms)").scale
         (0.001, 0.001)
-        >>> unit_in("US regions, 2024") is None
-        True
+        >>> unit_in("US regions, 2024"), unit_in("min latency in ms").scale
+        (None, 0.001)
     """
     for part in (" ".join(re.findall(r"[(\[](.*?)[)\]]", text)), text):
-        words = {quantity(word) for word in re.findall(_LETTERS, part)}
+        words = {*re.findall(_LETTERS, part)} - _OTHER_WORDS
+        words = {quantity(word) for word in words}
         if len(words := words - {None}) == 1:
             return words.pop()
     return None

@@ -3,11 +3,12 @@
 import math
 import re
 
+from bagua_jax._internal.text.units import SECONDS_PER_UNIT
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.network import ShiftedExponential
 
-_SECONDS = {"us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1, "min": 60, "h": 3600}
-_TIME = rf"\s*((?:\d+\.?\d*|\.\d+)(?:e[-+]?\d+)?)\s*({'|'.join(_SECONDS)})?\s*"
+_UNIT = "|".join(SECONDS_PER_UNIT)
+_TIME = rf"\s*((?:\d+\.?\d*|\.\d+)(?:e[-+]?\d+)?)\s*({_UNIT})?\s*"
 
 
 def duration(text: str, flag: str) -> ShiftedExponential:
@@ -22,6 +23,8 @@ def duration(text: str, flag: str) -> ShiftedExponential:
     Example:
         >>> duration("0.01+5ms", "--compute")
         ShiftedExponential(shift=0.01, scale=0.005)
+        >>> duration("5 sec + 1min", "--compute")
+        ShiftedExponential(shift=5.0, scale=60.0)
     """
     if match := re.fullmatch(rf"{_TIME}(?:\+{_TIME})?", text.lower()):
         shift = _in_seconds(match[1], match[2])
@@ -36,4 +39,4 @@ def duration(text: str, flag: str) -> ShiftedExponential:
 
 def _in_seconds(number: str, unit: str | None) -> float:
     """Convert a time, so that 9ms is the very number 0.009."""
-    return float(f"{float(number) * _SECONDS[unit]:.15g}" if unit else number)
+    return float(f"{float(number) * SECONDS_PER_UNIT[unit]:.15g}" if unit else number)

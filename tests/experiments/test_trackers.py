@@ -215,17 +215,12 @@ def test_a_users_error_stops_all_processes_after_saving(lab, guarded):
     [
         ("raise ValueError", True),
         ("assert not records", True),
-        ("checked(200)", True),
-        ("checked(503)", False),
+        ("json.loads('<html>')", True),
         ("raise TimeoutError", False),
-        ("json.loads('<html>')", False),
-        ("json.loads('[]')[0]", False),
-        ("sqlite3.connect('no/such/file')", False),
-        ("wrapped(lambda: open('no/such/file'))", False),
-        ("wrapped(lambda: json.loads(''))", False),
+        ("open('no/such/file')", False),
     ],
 )
-def test_only_a_deliberate_error_passes(lab, guarded, line, stops):
+def test_only_an_oserror_is_a_failed_request(lab, guarded, line, stops):
     (run,) = catalog.resolve(config.load(lab.config(**guarded(line))))
     errors = ValueError, AssertionError, RuntimeError
     with pytest.raises(errors) if stops else pytest.warns(UserWarning, match="track"):

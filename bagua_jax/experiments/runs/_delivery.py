@@ -11,7 +11,6 @@ from typing import Any
 from bagua_jax._internal.system import stopping
 from bagua_jax._internal.system.children import backoff_s
 from bagua_jax.experiments.config.messages import ConfigError, describe_exception
-from bagua_jax.experiments.runs import _tracker_errors
 
 Records = Sequence[Mapping[str, Any]]
 
@@ -27,8 +26,8 @@ class Delivery:
     Args:
         opener: returns the tracker's context manager.
         warn: gets a sentence when requests begin to fail.
-        package: that of a custom tracker. Its deliberate errors are raised, and close
-            it. ``None`` means that no error is deliberate.
+        is_custom: whether it is a user's tracker. Only its ``OSError`` is a failed
+            request; any other error is raised, and closes it.
 
     Attributes:
         is_complete: whether the tracker has all records, and is closed.
@@ -38,12 +37,12 @@ class Delivery:
         self,
         opener: Callable[[], AbstractContextManager[Callable[[Records], None]]],
         warn: Callable[[str], None],
-        package: str | None = None,
+        is_custom: bool = False,
     ):
         self.is_complete = False
         self._opener = opener
         self._warn = warn
-        self._package = package
+        self._is_custom = is_custom
         self._has_stopped = False
         self._session = contextlib.ExitStack()
         self._log: Callable[[Records], None] | None = None
@@ -91,7 +90,7 @@ class Delivery:
             self._failures = 0
 
     def _fail(self, error: Exception) -> None:
-        if self._package and _tracker_errors.is_deliberate(error, self._package):
+        if self._is_custom and not isinstance(error, OSError):
             self._has_stopped = True
             with contextlib.suppress(Exception):  # the first error is the cause
                 self._session.__exit__(type(error), error, error.__traceback__)

@@ -18,17 +18,14 @@ The tracker receives all records of the run in order, from step 0. A resumed run
 its earlier records again. If the run fails, ``yield`` raises its error; after a signal
 it raises ``SystemExit`` or ``KeyboardInterrupt``.
 
-To stop a run, raise an error in ``log``: the step is saved, and the run fails. After a
-failed request the run continues, and the same records come again with later ones. Such
-a request is any error that your own ``raise`` or ``assert`` did not cause, an
-``OSError``, or your answer to one of these or to an HTTP response with an error status.
+An ``OSError`` is a failed request: the run continues, and the same records come again
+with later ones. Any other error stops the run: the step is saved, and the run fails.
 """
 
 import contextlib
 import functools
 import importlib
 import os
-import re
 import secrets
 import shutil
 import time
@@ -244,9 +241,9 @@ def _begin(
     name: str, run: Run, earlier: Sequence[Mapping[str, Any]]
 ) -> _delivery.Delivery | _delivery.InThread:
     tracker = names.find(name, TRACKERS, "tracker", "track")
-    package = None if name in _BUILT_IN else re.split("[.:]", name)[0]
+    is_custom = name not in _BUILT_IN
     warn = functools.partial(_warn, run, name)
-    delivery = _delivery.Delivery(functools.partial(tracker, run), warn, package)
+    delivery = _delivery.Delivery(functools.partial(tracker, run), warn, is_custom)
     try:
         if name in _WITH_SERVERS:
             importlib.import_module(name)

@@ -71,7 +71,7 @@ def test_plan_prints_a_table_of_algorithms_and_networks(lab, compiler):
     status, out, err = plan(lab, *flags, algorithms=algorithms)
     assert (status, err) == (0, "")
     assert out.count("PREDICTION, not measured: small on 2x4:h100, flat") == 1
-    assert "4/4  bytes, 100gbit: compiled in" in out
+    assert "100%  bytes, 100gbit: compiled in" in out
     assert out.count("bytes") >= 3 and out.count("*") >= 4
     rows = results(lab, "2x4-h100")
     assert [(r["algorithm"], r["network_name"]) for r in rows] == [

@@ -124,19 +124,16 @@ def _join_and_count_nodes(command: CalibrateCommand) -> int:
 @contextlib.contextmanager
 def _show_progress(console: "Console") -> Iterator[Callable[[str, float], None]]:
     """Show progress: a live bar on a terminal, otherwise a line every 10 %."""
-    from rich.progress import BarColumn, Progress, TextColumn
+    from bagua_jax.experiments.runs._training import progress
 
-    columns = BarColumn(bar_width=24), TextColumn("{task.fields[now]}")
     shown = -1.0
-    with Progress(*columns, console=console, transient=True) as bar:
-        task = bar.add_task("", total=1.0, now="")
+    with progress.of_parts(console) as show:
 
         def say(what: str, share: float) -> None:
             nonlocal shown
             supervise.beat("measuring", "calibrate", 0)
-            bar.update(task, completed=share, now=what)
-            if not console.is_terminal and not shown <= share < shown + 0.1:
+            if console.is_terminal or not shown <= share < shown + 0.1:
                 shown = share
-                console.print(f"{share:4.0%}  {what}")
+                show(what, share)
 
         yield say

@@ -158,29 +158,15 @@ def _show_progress(
     console: "Console", total: int
 ) -> Iterator[Callable[[str, bool], None]]:
     """Show which program is being compiled: a live bar on a terminal, or lines."""
-    if not console.is_terminal or console.is_dumb_terminal:
-        done = 0
+    from bagua_jax.experiments.runs._training import progress
+
+    done = 0
+    with progress.of_parts(console) as show:
 
         def say(message: str, finished: bool) -> None:
             nonlocal done
             done += finished
-            if finished:
-                line = f"{done}/{total}  {message}"
-                console.print(line, soft_wrap=True)
+            if finished or console.is_terminal:
+                show(message, done / total)
 
         yield say
-        return
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
-
-    columns = (
-        BarColumn(bar_width=24),
-        MofNCompleteColumn(),
-        TextColumn("{task.fields[now]}"),
-    )
-    with Progress(*columns, console=console) as bars:
-        task = bars.add_task("", total=total, now="")
-
-        def show(message: str, finished: bool) -> None:
-            bars.update(task, advance=int(finished), now=message)
-
-        yield show

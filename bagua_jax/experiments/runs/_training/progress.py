@@ -122,6 +122,22 @@ def progress(
             bars.remove_task(whole)
 
 
+@contextlib.contextmanager
+def of_parts(console: Console) -> Iterator[Callable[[str, float], None]]:
+    """Show the progress of other long work: a live bar, or a line for each change.
+
+    Yields:
+        A function of the current activity, and of the finished share from 0 to 1.
+    """
+    if not console.is_terminal or console.is_dumb_terminal:
+        yield lambda what, share: console.print(f"{share:4.0%}  {what}", soft_wrap=True)
+        return
+    columns = BarColumn(bar_width=24), TextColumn("{task.description}")
+    with Progress(*columns, console=console, transient=True) as bar:
+        task = bar.add_task("", total=1.0)
+        yield lambda what, share: bar.update(task, completed=share, description=what)
+
+
 def _make_line_printer(
     console: Console, label: str, done: int, steps: int, unit: str
 ) -> Show:

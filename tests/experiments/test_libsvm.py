@@ -94,7 +94,7 @@ def test_files_are_read_as_they_are_published(load, write):
         (gzip.compress(b"1 1:1\n" * 99)[:-9], "file cannot be read"),
         (b"1 1:1\n-1 2000000000:1\n" * 500, "1,000 rows of 2,000,000,000.*512.0 GB"),
     ],
-    ids=range(11),
+    ids=range(12),
 )
 def test_other_files_are_refused_with_the_cause(load, content, words):
     with pytest.raises(ConfigError, match=words):

@@ -147,20 +147,10 @@ def test_a_tracker_learns_that_its_run_has_failed(tracked):
 # --- errors of a custom tracker ---
 
 GUARD = """
-import contextlib, json, pathlib, sqlite3, types
+import contextlib, json, pathlib
 
 class Hopeless(Exception):
     pass
-
-def wrapped(request):
-    try:
-        request()
-    except Exception as error:
-        raise Hopeless("not sent") from error
-
-def checked(status):
-    response = types.SimpleNamespace(status_code=status)
-    raise RuntimeError(response.status_code)
 
 @contextlib.contextmanager
 def guard(run):

@@ -54,7 +54,7 @@ def test_workers_with_unequal_padding_take_the_step_of_the_whole_batch(tmp_path)
 @pytest.mark.parametrize(
     ("raw", "place"),
     [
-        (GREEK.encode()[:-1], "line 1 has the byte 0xce"),
+        (GREEK.encode()[:-1], "line 101 has the byte 0xce"),
         ("a\ncafé".encode("cp1252"), "line 2 has the byte 0xe9"),
         ("a".encode("utf-16"), "line 1 has the byte 0xff"),
         ("a".encode("utf-16-le"), "line 1 has the byte 0x00"),

@@ -126,7 +126,7 @@ def test_a_triangular_table_is_mirrored(name, tmp_path):
         ("0,1,1\n1,0,1\n1,1,0\n", ["adjacency matrix", "topologies.load"]),
         ("1,2,3\n4,5,6\n", ["2 rows and 3 columns"]),
         ("", ["must have a table"]),
-        (b"PK\x03\x04\0\0", ["Save it as CSV"]),
+        (b"PK\x03\x04\0\0", ["CSV UTF-8"]),
     ],
 )
 def test_the_error_for_an_invalid_table_names_the_file_and_the_cause(

@@ -109,7 +109,7 @@ _Supplied = Literal["learning_rate", "schedule", "matrices"]
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class _Declared:
-    """What :func:`algorithm` tells the runner; an :class:`Entry` keeps its length."""
+    """What :func:`algorithm` tells the runner, and users need not read."""
 
     sampling: Sampling | None = None
     round_steps: str | Callable[[_Options], float] = "local_steps"
@@ -161,7 +161,8 @@ class Contract(NamedTuple):
     plain: Mapping[str, Any] | None = {}
 
 
-class Entry(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class Entry:
     """The registry entry of an algorithm, used by configs and ``bagua-jax list``.
 
     :func:`algorithm` creates entries. To create one directly, two arguments are
@@ -186,6 +187,14 @@ class Entry(NamedTuple):
     family: Family = "mean"
     late: Callable[[Mapping[str, Any]], Late | None] = _by_staleness
     by_leaf: bool = False
+    _declared: _Declared = dataclasses.field(
+        default=_Declared(), kw_only=True, repr=False, compare=False
+    )
+
+    def __post_init__(self):
+        wrapped = getattr(self.factory, "_entry", None)  # of an `@algorithm` function
+        if wrapped and self._declared is Entry._declared:
+            object.__setattr__(self, "_declared", wrapped._declared)
 
     @property
     def is_optimizer(self) -> bool:
@@ -206,10 +215,6 @@ class Entry(NamedTuple):
     def sampling(self) -> Sampling | None:
         """Its state if workers are sampled; ``None`` if it is not defined then."""
         return self._declared.sampling
-
-    @property
-    def _declared(self) -> _Declared:
-        return getattr(self.factory, "_declared", _Declared())
 
     @property
     def summary(self) -> str:
@@ -318,7 +323,7 @@ def algorithm(
         fitted = in_optax.fitted(factory, placement, takes_updates, _needs_every_state)
         factory = cast(Factory, fitted)
         entry = Entry(factory, placement, family, late=late_or_none, by_leaf=by_leaf)
-        vars(factory)["_declared"] = _Declared(
+        declared = _Declared(
             sampling=entry.sampling if sampling is None else sampling,
             round_steps=round_steps,
             takes=takes,
@@ -332,6 +337,7 @@ def algorithm(
             _rate_is_last=_rate_is_last,
             _replaces=_replaces,
         )
+        entry = dataclasses.replace(entry, _declared=declared)
         vars(factory)["_entry"] = entry  # a later function may take its name
         module, name = factory.__module__, factory.__name__
         if module.startswith("bagua_jax.algorithms."):

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from bagua_jax._internal import submodules as _submodules
 from bagua_jax.compressors.base import Compressor, CompressorFacts, Payload
 from bagua_jax.compressors.blockwise import BlockwisePayload, blockwise
 from bagua_jax.compressors.cast import cast
@@ -99,3 +100,7 @@ REGISTRY: dict[str, Callable[..., Compressor]] = {
 }
 """Every compressor by the name that configs use. All but ``cast`` have defaults for all
 arguments."""
+
+
+def __getattr__(name: str) -> object:
+    return _submodules.load(__name__, name)

@@ -20,7 +20,6 @@ __all__ = [
     "Pairs",
     "from_pairs",
     "from_rows",
-    "from_table",
     "from_text",
     "warn_if_milliseconds",
 ]
@@ -57,22 +56,6 @@ def warn_if_milliseconds(latency: float | np.ndarray, where: str) -> None:
             f"{where}: a latency of {longest:,.6g} s one way is longer than that of "
             f"any network. If it is {longest:,.6g} ms, write {longest / 1e3:.6g} s."
         )
-
-
-def from_table(path: Path, text: str, round_trip: bool | None = None) -> Pairs:
-    """Read a matrix of latencies or bandwidths from a CSV, TSV or text file.
-
-    Args:
-        path: path of the file, for errors.
-        text: content of the file.
-        round_trip: whether latencies are round trips. If ``None``, this is inferred
-            from the table's title.
-
-    Raises:
-        ValueError: if the table is invalid; the message names the line, row, column and
-            value.
-    """
-    return all_from_table(path, text, round_trip)[0]
 
 
 def all_from_table(path: Path, text: str, round_trip: bool | None) -> list[Pairs]:

@@ -109,9 +109,8 @@ def worst_case(
         shared_optimum: whether to assume that all losses have the same minimizer.
         params: one worker's model, as a tree of float32 or float64 arrays or of
             ``jax.ShapeDtypeStruct``. The proof is then for this model. By default it
-            is for some typical models, which the result lists. A ``make`` that has an
-            argument of this name gets the value instead, unless ``options`` has one.
-            Its ``**kwargs`` get a value that is no such tree.
+            is for some typical models, which the result lists. For a keyword of ``make``
+            with this name, write ``options={"params": ...}``.
         **more_options: options as keywords, such as ``topology="ring"``.
 
     Returns:

@@ -4,6 +4,7 @@
 process, of several, and of asynchronous workers.
 """
 
+import dataclasses
 import functools
 import inspect
 import json
@@ -173,7 +174,7 @@ def test_a_new_argument_does_not_change_which_run_a_folder_holds(runs, monkeypat
 
     for name in ("slowmo", "bytegrad", "async_model_average"):
         entry = REGISTRY[name]
-        changed = entry._replace(factory=with_another(entry.factory))
+        changed = dataclasses.replace(entry, factory=with_another(entry.factory))
         monkeypatch.setitem(REGISTRY, name, changed)
     before = runs.names()
     assert "finished before" in runs.run("--algorithms", "slowmo")

@@ -79,18 +79,21 @@ def test_a_bare_name_without_a_type_gets_a_cure_that_works(own):
     own(method, down="sign")
 
 
-def test_an_unannotated_argument_is_text_unless_the_algorithm_fails_with_it(own):
-    def method(graph, codec, size, second, down_compressor, rate, *, axis_name):
+def test_an_unannotated_argument_is_text_and_an_error_names_the_annotation(own):
+    def method(graph, codec, size, *, axis_name):
+        return optax.identity()
+
+    texts = {"graph": "ring", "codec": "float16", "size": "L"}
+    got = built(own(method, **texts))
+    assert {name: got[name] for name in texts} == texts
+
+    def failing(down_compressor, rate, *, axis_name):
         return optax.stateless(lambda g, x: g * rate * len(down_compressor.facts.name))
 
-    texts = {"graph": "ring", "codec": "float16", "size": "L", "second": "topk(0.5)"}
-    with pytest.warns(UserWarning, match="has no type") as said:
-        got = built(own(method, **texts, down_compressor="sign", rate="1/4"))
-    assert {name: got[name] for name in texts} == texts
-    assert isinstance(got["down_compressor"], Compressor)
-    assert got["rate"] == 0.25
-    named = [str(x.message).split()[1] for x in said]
-    assert named == ["graph", "size", "second", "down_compressor", "rate"]
+    with pytest.raises(
+        ConfigError, match="`down_compressor: Compressor`.*`rate: float`"
+    ):
+        own(failing, down_compressor="sign", rate="1/4")
 
 
 def test_both_gradient_functions_pass_the_check_and_are_clipped(own):

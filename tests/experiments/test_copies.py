@@ -90,7 +90,7 @@ def declared(name):
     entry = REGISTRY[name]
     fields = vars(entry._declared) | {"late": entry.late, "by_leaf": entry.by_leaf}
     plain = Entry(print, "gradient")
-    defaults = vars(plain._declared) | plain._asdict()
+    defaults = vars(plain._declared) | vars(plain)
     keywords = {key for key, value in fields.items() if value != defaults[key]}
     return keywords | {entry.placement, entry.family, *entry._declared.takes}
 

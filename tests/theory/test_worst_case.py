@@ -413,22 +413,15 @@ def test_the_function_of_a_tree_is_that_of_its_leaves_in_a_row():
     assert values[0] == pytest.approx(values[1], rel=1e-5)
 
 
-def test_a_function_that_takes_params_still_gets_them():
-    found = prove(lambda rate, params: optax.sgd(rate * params), workers=1, params=2)
-    assert_tight(found.rate, 0.81)
-    assert "pass params=" in found.assumptions
-
-
-def test_kwargs_of_make_get_params_that_are_no_model_and_others_warn():
+def test_params_is_the_model_and_options_can_hold_that_keyword_for_make():
     def make(rate, **keywords):
         return optax.sgd(rate * float(keywords.get("params", [1.0])[0]))
 
     half = np.array([0.5])
-    assert_tight(prove(make, 1.0, 1, params=[0.5]).rate, 0.95**2)
-    with pytest.warns(UserWarning, match="params= is read as the model"):
-        assert_tight(prove(make, 1.0, 1, params=half).rate, 0.9**2)
+    assert_tight(prove(make, 1.0, 1, params=half).rate, 0.9**2)
     assert_tight(prove(make, 1.0, 1, options={"params": half}).rate, 0.95**2)
-    assert_tight(prove(make, 1.0, 1, params=jax.eval_shape(lambda: half)).rate, 0.9**2)
+    with pytest.raises(ValueError, match="params.* must be an array"):
+        prove(make, 1.0, 1, params=[0.5])
 
 
 # --- never a false proof ---

@@ -247,13 +247,12 @@ def _kind_of(key: str, kind: str, section: Mapping[Any, Any]) -> str:
     """Return the kind of a field; an algorithm may take a compressor under any name."""
     if kind != "algorithm" or key in _SECTIONS:
         return key
-    from bagua_jax.experiments.config import _kinds, _unannotated  # imports jax
+    from bagua_jax.experiments.config import _kinds  # imports jax
 
     parameter = _parameters(kind, section).get(key)
     if parameter is None:
         return key
-    value = section.get(key)
-    found = _kinds.of(parameter, value) or _unannotated.former_kind(parameter, value)
+    found = _kinds.of(parameter, section.get(key))
     return found if found in _SECTIONS else key
 
 

@@ -1,1 +1,7 @@
 """Runs: devices, training, checkpoints, run folders and supervised processes."""
+
+from bagua_jax._internal import submodules as _submodules
+
+
+def __getattr__(name: str) -> object:
+    return _submodules.load(__name__, name)

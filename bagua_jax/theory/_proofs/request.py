@@ -16,7 +16,6 @@ from bagua_jax import compressors
 from bagua_jax._internal import arguments, baselines
 from bagua_jax._internal.partials import unbound
 from bagua_jax._internal.system import extras
-from bagua_jax._internal.warning import warn
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.compressors.text import from_text
 from bagua_jax.theory import _arguments, _by_name, _derived, _names
@@ -53,9 +52,6 @@ class Request:
             raise ImportError(extras.missing(error, caller) or str(error)) from None
         of_partial = _compressors_of_partial(caller, algorithm, options)
         algorithm, options = _by_name.resolve(algorithm, options)
-        if params is not None and _is_for_make(caller, params, algorithm, options):
-            options["params"] = params
-            params = None
         self.caller = caller
         self._algorithm = algorithm
         self._model = None if params is None else _model_of(caller, params)
@@ -249,30 +245,6 @@ def _refuse_baseline(caller: str, name: str) -> None:
             words.append(f"{key}={value!r}")
     call = f"{caller}({', '.join(words)}, ...)"
     raise ValueError(f"{caller}: {baseline.advice(call)}")
-
-
-def _is_for_make(
-    caller: str, params: Any, algorithm: Any, options: Mapping[str, Any]
-) -> bool:
-    """Return whether ``params=`` is a keyword for ``make``, as before version 0.8."""
-    if "params" in _open_arguments(algorithm, options):
-        return True
-    if "params" in options or not callable(algorithm):
-        return False
-    parameters = inspect.signature(algorithm).parameters.values()
-    if not any(each.kind is each.VAR_KEYWORD for each in parameters):
-        return False
-    try:
-        _model_of(caller, params)
-    except ValueError:
-        return True
-    if not all(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(params)):
-        warn(
-            f"{caller}: params= is read as the model, so the **kwargs of make do not "
-            'get it. For make, write options={"params": ...}. For the model, pass its '
-            "shapes: params=jax.eval_shape(lambda: model)."
-        )
-    return False
 
 
 def _model_of(caller: str, params: Any) -> Any:

@@ -248,11 +248,6 @@ def tell_of_repeats(run: Run, source: Run, before: Before, samples: int) -> None
         print(f"bagua-jax: warning: {_keywords.spoken(sentence)}", file=sys.stderr)
 
 
-def steps_before(run: Run) -> int:
-    """Count the steps of a run's ancestors, whose batches it skips."""
-    return _before(run).batches
-
-
 def inherit(run: Run, task: Task, like: TrainState) -> tuple[Ancestor, TrainState]:
     """Return a run's ancestor and its state: :func:`begin`, then :func:`convert`."""
     ancestor, before = begin(run)

@@ -35,7 +35,6 @@ __all__ = [
     "communication",
     "compute",
     "draw",
-    "draw_overview",
     "lateness",
     "predict",
     "seconds",
@@ -406,25 +405,6 @@ def draw(found: Prediction, path: Path) -> None:
             "predicted step time / compute; *: fastest of its family, to 0.5 %"
         )
         studies.write(figure, path)
-
-
-_OVERVIEW_LABELS = {
-    "diloco(local_steps=100, compressor=blockwise(4))": "DiLoCo, 100 steps, 4 bits",
-    "powersgd(rank=2)": "PowerSGD, rank 2",
-    "compressed_mean(compressor=sign(l1), error_feedback=both)": "1 bit",
-    "bytegrad": "ByteGrad, 8 bits",
-    "gradient_allreduce": "float32 all-reduce",
-}
-
-
-def draw_overview(found: Prediction, path: Path) -> None:
-    """Plot the gain of some algorithms against the speed of the network."""
-    at = [j for j, (machine, _) in enumerate(found.columns) if machine == "H100"]
-    gains = {
-        label: found.gain[found.labels.index(name)][at]
-        for name, label in _OVERVIEW_LABELS.items()
-    }
-    _draw_gains(gains, [spelled_out(found.columns[j][1]) for j in at], path)
 
 
 _NETWORKS = {

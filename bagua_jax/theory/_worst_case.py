@@ -109,8 +109,8 @@ def worst_case(
         shared_optimum: whether to assume that all losses have the same minimizer.
         params: one worker's model, as a tree of float32 or float64 arrays or of
             ``jax.ShapeDtypeStruct``. The proof is then for this model. By default it
-            is for some typical models, which the result lists. For a keyword of ``make``
-            with this name, write ``options={"params": ...}``.
+            is for some typical models, which the result lists. To pass a keyword of
+            this name to ``make``, write ``options={"params": ...}``.
         **more_options: options as keywords, such as ``topology="ring"``.
 
     Returns:

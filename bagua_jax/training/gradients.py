@@ -359,8 +359,9 @@ def nnx_value_and_grad(
     caller = "nnx_value_and_grad"
     try:
         from flax import nnx
-    except ModuleNotFoundError as error:
-        raise ImportError(extras.missing(error, caller)) from None
+    except ImportError as error:
+        reason = extras.without_nnx(error) or extras.missing(error, caller)
+        raise ImportError(reason or str(error)) from error
     chosen = nnx.filterlib.to_predicate(nnx.Param if wrt is None else wrt)
     kinds = (
         lambda path, x: path[0] == 0 and chosen(path[1:], x),  # only in argument 0

@@ -696,3 +696,30 @@ def test_a_config_may_list_a_custom_algorithm_bare_and_with_arguments(lab):
     status, out, complaint = lab.run("--check", algorithms=listed)
     assert status == 0, complaint
     assert "two" in out
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from flax import nnx\ndef task(): ...",
+        "def task():\n    from flax import nnx",
+        "from bagua_jax.experiments import tasks\n"
+        "def init(key):\n    from flax import nnx\n"
+        "task = lambda: tasks.quadratic()._replace(init=init)",
+    ],
+    ids=["module", "factory", "init"],
+)
+def test_a_command_that_cannot_import_nnx_names_the_extra(lab, monkeypatch, source):
+    import flax
+
+    (lab.root / "nnx.py").write_text("from jax import removed_name")
+    monkeypatch.setattr(flax, "__path__", [str(lab.root), *flax.__path__])
+    monkeypatch.delitem(vars(flax), "nnx", raising=False)
+    monkeypatch.delitem(sys.modules, "flax.nnx", raising=False)
+    module = f"with_nnx_{len(source)}"
+    (lab.root / f"{module}.py").write_text(source)
+    monkeypatch.syspath_prepend(lab.root)
+    status, _, complaint = lab.run(task=f"{module}:task")
+    complaint = " ".join(complaint.split())
+    assert status and "removed_name" in complaint
+    assert "Install the extra bagua-jax[flax]" in complaint

@@ -292,10 +292,18 @@ def test_messages_name_the_extra_that_provides_a_module():
         assert not unnamed, f"{extra} brings {unnamed}, which extras.EXTRAS misses"
 
 
-def test_extras_keep_what_they_brought_and_limit_jax_for_flax():
+def test_only_the_extras_that_need_nnx_limit_jax():
     optional = project()["optional-dependencies"]
-    for extra in ("flax", "pandas"):
-        assert set(optional[extra]) <= set(optional["experiments"])
+
+    def limits_jax(extra):
+        return any(
+            any(map(limits_jax, x.extras))
+            if x.name == "bagua-jax"
+            else x.name == "jax" and "0.12.2" not in x.specifier
+            for x in map(Requirement, optional[extra])
+        )
+
+    assert [*filter(limits_jax, optional)] == ["flax", "dev"]
     (jax,) = (x for x in map(Requirement, optional["flax"]) if x.name == "jax")
     assert "0.12.1" in jax.specifier and "0.12.2" not in jax.specifier
 

@@ -2,9 +2,10 @@
 
 import importlib.metadata
 import re
+import traceback
 from collections.abc import Mapping
 
-__all__ = ["EXTRAS", "install", "missing"]
+__all__ = ["EXTRAS", "install", "missing", "without_nnx"]
 
 EXTRAS: Mapping[str, tuple[str, ...]] = {
     # The first extra that has a module is suggested, so smaller ones come first.
@@ -90,4 +91,22 @@ def missing(error: ImportError, who: str) -> str:
     for extra, modules in EXTRAS.items():
         if module in modules:
             return f"{who} needs {module}, which is not installed. {install(extra)}"
+    return ""
+
+
+def without_nnx(error: BaseException | None) -> str:
+    """Name the extra flax if an error, or a cause of it, is a failed import of NNX.
+
+    Only that extra keeps jax at a version with which ``flax.nnx`` can be imported.
+    """
+    while error is not None:
+        frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+        if any(
+            frame.f_code.co_name == "<module>"
+            and frame.f_globals.get("__name__") == "flax.nnx"
+            for frame in frames
+        ):
+            version = importlib.metadata.version("jax")
+            return f"flax.nnx cannot be imported with jax {version}. {install('flax')}"
+        error = error.__context__
     return ""

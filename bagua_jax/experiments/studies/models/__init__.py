@@ -1,7 +1,7 @@
 """The five workloads of BAGUA's evaluation at full size.
 
 They are never trained, only compiled to count their traffic, which depends only on the
-shapes of the parameters. Each is a flax module and needs ``bagua-jax[flax]``. The table
+shapes of the parameters. Each is a module of flax's linen. The table
 ``WORKLOADS`` states the batch of each worker, and which sizes are confirmed.
 """
 

@@ -8,7 +8,6 @@ from jax.extend.core import get_opaque_trace_state
 
 from bagua_jax._internal.jaxprs.weighting import weighting_itself
 from bagua_jax._internal.local_steps import Briefing
-from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.contexts import TraceContext
 
 _OFFER = TraceContext[tuple[Briefing, object]]()
@@ -41,7 +40,7 @@ def taken(given: Briefing | None, caller: str) -> Iterator[Briefing]:
     with _OFFER(None), weighting_itself():
         yield briefing
     if is_nested and len(briefing.numbers) > known:
-        warn(
-            f"{caller}: client.record has no effect, because a wrapper runs the update "
-            "inside jax.jit, a loop or a branch. Call the update directly."
+        raise ValueError(
+            f"{caller}: client.record can record nothing, because a wrapper runs the "
+            "update inside jax.jit, a loop or a branch. Call the update directly."
         )

@@ -10,7 +10,6 @@ import jax
 import optax
 
 from bagua_jax._internal import briefings
-from bagua_jax._internal.warning import warn
 
 GradientFn = Callable[[Any], Any]
 """``params -> gradient`` of one worker, a tree like ``params``."""
@@ -127,32 +126,23 @@ def with_known_keywords(
     return with_known_keywords(update, args, fewer)
 
 
-class _AskedError(Exception):
-    """A transform has called a gradient function that it cannot have."""
-
-
 def on_parts(
     tx: optax.GradientTransformation, extra: Mapping[str, Any], caller: str
 ) -> Callable[..., Any]:
     """Return ``tx.update`` for a wrapper that calls it on parts of the model.
 
     A part has no gradient of its own, so the transform gets no extra arguments. The
-    result warns if the transform would have called a gradient function.
+    result raises ``ValueError`` if the transform calls a gradient function.
     """
 
     def asked(params):
-        raise _AskedError
+        raise ValueError(
+            f"{caller}: its transform asks for a second gradient and can get none, "
+            f"because it sees only a part of the model. Use it without {caller}, or "
+            "pass no gradient_fn."
+        )
 
     probes = {name: asked for name in NAMES if extra.get(name) is not None}
-
-    def update(*args):
-        try:
-            return optax.with_extra_args_support(tx).update(*args, **probes)
-        except _AskedError:
-            warn(
-                f"{caller}: its transform asks for a second gradient and gets none, "
-                f"because it sees only a part of the model. Use it without {caller}."
-            )
-        return tx.update(*args)
-
-    return update if probes else tx.update
+    if not probes:
+        return tx.update
+    return functools.partial(optax.with_extra_args_support(tx).update, **probes)

@@ -170,11 +170,8 @@ def accumulate(
     Raises:
         ValueError: if every_k < 1; in ``update``, if the weight that is passed differs
             between workers; and whenever ``tx`` raises it, such as for gradients that
-            are already summed over the workers.
-
-    Warns:
-        UserWarning: in ``update``, if the gradients seem to have a weight that was
-            recorded in another function under ``jax.jit``.
+            are already summed over the workers. Also if the gradients have a weight
+            that was recorded in another function under ``jax.jit``.
 
     Example:
         >>> tx = accumulate(optax.sgd(1.0), every_k=2)

@@ -512,7 +512,7 @@ def test_map_params_gives_the_remainders_of_narrow_parameters_their_specs():
 def test_map_params_says_which_trees_it_leaves_out():
     tx, specs = alg.dion(**ON), {"k": "rows", "b": "whole"}
     state = tx.init(PARAMS)
-    with pytest.warns(UserWarning, match="momentum, basis, others .* is_leaf="):
+    with pytest.raises(ValueError, match="momentum, basis, others .* is_leaf="):
         optax.tree.map_params(tx, lambda _, spec: spec, state, specs)
     found = optax.tree.map_params(
         tx,

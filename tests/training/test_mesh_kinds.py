@@ -17,7 +17,7 @@ from table import ONE_EACH, ids
 import bagua_jax
 from bagua_jax import Workers, algorithms, wire
 from bagua_jax.algorithms import bytegrad, gradients
-from bagua_jax.compressors import blockwise, cast, topk
+from bagua_jax.compressors import blockwise, cast, identity, topk
 from bagua_jax.entries import algorithm
 
 pytestmark = pytest.mark.filterwarnings(
@@ -265,3 +265,41 @@ def test_each_worker_runs_on_explicit_axes():
     with jax.set_mesh(mesh):
         w, x = put(mesh, PARAMS["gain"]), put(mesh, BATCHES[0], P("data"))
         assert distance(step(w, tx.init(w), x), right) < 1e-5
+
+
+def convolved(w, x):
+    numbers = "NWC", "WIO", "NWC"
+    w = jax.reshard(w, P()) if jax.typeof(w).sharding.mesh.explicit_axes else w
+    h = jax.lax.conv_general_dilated(x, w, (1,), "SAME", dimension_numbers=numbers)
+    return jnp.mean(jnp.tanh(h) ** 2)
+
+
+def resharded(w, x):
+    if jax.typeof(w).sharding.mesh.explicit_axes:
+        w = jax.reshard(w, P(None, None, "fsdp"))
+        x = jax.reshard(x, P("data"))
+    return jnp.mean(jnp.tanh(x @ w[0]) ** 2) + jnp.mean(w**2)
+
+
+@pytest.mark.parametrize("way", ["codec", "sharded", "spread", "models"])
+@pytest.mark.parametrize("loss_fn", [convolved, resharded])
+def test_a_gradient_has_its_parameters_type_on_explicit_axes(loss_fn, way):
+    mesh = mesh_of(AxisType.Explicit, data=2, fsdp=2)
+    workers, sgd = Workers.on(mesh, "data"), optax.sgd(1.0, momentum=0.5)
+    w, x = draw(0, 3, 8, 8), draw(1, 8, 6, 8)
+    right = -jax.grad(loss_fn)(w, x)
+    with jax.set_mesh(mesh):
+        w, x = put(mesh, w, P(None, "fsdp")), put(mesh, x, P(BOTH))
+        lossless = algorithms.compressed_mean(identity(), axis_name="data")
+        by_shard = bagua_jax.sharded(lossless, w.sharding)
+        tx, options = sgd, {"exchange": topk(1.0) if way == "codec" else by_shard}
+        if way in ("spread", "models"):
+            tx, options = bagua_jax.spread(optax.chain(by_shard, sgd), workers), {}
+        if way == "sharded":
+            options["state"] = bagua_jax.exchange_state(by_shard, workers, w)
+        if way == "models":
+            w = bagua_jax.Models(w, workers)
+        take = bagua_jax.value_and_grad(loss_fn, workers, **options)
+        step = jax.jit(lambda w, state, x: tx.update(take(w, x)[1], state, w)[0])
+        found = step(w, tx.init(w), x)
+        assert distance(found.mean() if way == "models" else found, right) < 1e-5

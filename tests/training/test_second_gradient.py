@@ -98,8 +98,8 @@ def test_a_missing_function_is_named(make):
         jax.vmap(lambda x: make().update(x, (), x), axis_name=AXIS)(jnp.ones((2, 3)))
 
 
-def test_a_wrapper_of_parts_warns_only_if_the_gradient_is_asked_for():
+def test_a_wrapper_of_parts_is_refused_only_if_the_gradient_is_asked_for():
     updates(bagua_jax.stacked(algorithms.gradient_allreduce(axis_name=AXIS), "layers"))
     tx = algorithms.marina(compressors.randk(0.5), axis_name=AXIS, probability=0.5)
-    with pytest.warns(UserWarning, match="stacked: its transform asks for a second"):
+    with pytest.raises(ValueError, match="stacked: its transform asks for a second"):
         updates(bagua_jax.stacked(tx, "layers"))

@@ -125,7 +125,7 @@ def test_parameters_plus_a_gradient_are_differentiated():
         each_worker(FOUR)(ours)()
 
 
-def test_each_worker_takes_ordinary_gradients_and_warns_of_clipping():
+def test_each_worker_takes_ordinary_gradients_and_refuses_clipping():
     tx = exact(optax.sgd(1.0))
 
     def step(take):
@@ -134,7 +134,7 @@ def test_each_worker_takes_ordinary_gradients_and_warns_of_clipping():
 
     found = each_worker(FOUR)(step)(jax.value_and_grad(line))
     np.testing.assert_allclose(found, -jnp.clip(jax.grad(line)(START, ROWS), -1, 20))
-    with pytest.warns(UserWarning, match="each_worker: max.* is not linear.*exchange="):
+    with pytest.raises(ValueError, match="each_worker: max.* is not linear.*exchange="):
         each_worker(FOUR)(step)(value_and_grad(line, FOUR))
 
 
@@ -231,10 +231,6 @@ def test_each_model_enters_a_shard_map_over_the_rows():
         ),
         (lambda p, x: mse(p, x - x.mean(0)), "through reduce_sum"),
         (lambda p, x: mse(p, jnp.concatenate([x, -x])), "through concatenate"),
-        (
-            lambda p, x: jnp.mean(jax.grad(lambda x: net(p, x).sum())(x) ** 2),
-            "runs on the mean of the workers' models",
-        ),
     ],
 )
 def test_steps_of_models_that_are_not_local_are_named(loss_fn, warning):
@@ -244,7 +240,14 @@ def test_steps_of_models_that_are_not_local_are_named(loss_fn, warning):
     assert "exact" not in str(said[0].message)
 
 
-def test_models_warn_if_the_batch_is_sharded_along_another_axis():
+def test_an_operation_that_needs_the_mean_of_the_models_is_refused():
+    penalty = lambda p, x: jnp.mean(jax.grad(lambda x: net(p, x).sum())(x) ** 2)  # noqa: E731
+    take = value_and_grad(penalty, FOUR)
+    with pytest.raises(ValueError, match="mean of the workers' models.*local_training"):
+        jax.eval_shape(lambda *args: take(*args)[0], Models.of(EACH), X)
+
+
+def test_models_refuse_a_batch_that_is_sharded_along_another_axis():
     mesh, x, time_first = mesh_of(data=4), draw(6, 8, 16, 64), P(None, "data")
     args = Models.of(put(mesh, EACH, P("data"))), put(mesh, x, time_first)
 
@@ -252,14 +255,14 @@ def test_models_warn_if_the_batch_is_sharded_along_another_axis():
         take = value_and_grad(mse, Workers.on(mesh, "data"), **options)
         return jax.jit(lambda *args: stacks(take(*args)[1].each))(*args)
 
-    cure = r"batch_spec=P\(None, 'data', None\).*are wrong.*local_training"
-    with pytest.warns(UserWarning, match=cure):
+    cure = r"batch_spec=P\(None, 'data', None\).*other workers.*local_training"
+    with pytest.raises(ValueError, match=cure):
         gradients()
     right = own_gradients(mse, EACH, x.swapaxes(0, 1))
     assert distance(gradients(batch_spec=time_first), right) < 1e-5
 
 
-def test_a_norm_of_models_warns_and_that_of_their_mean_does_not():
+def test_a_norm_of_models_is_refused_and_that_of_their_mean_is_not():
     def cast_layernorm(tree):
         return jax.tree.map(lambda x: x.astype(jnp.bfloat16), tree)
 
@@ -268,8 +271,8 @@ def test_a_norm_of_models_warns_and_that_of_their_mean_does_not():
 
     models = Models(DENSE, FOUR)
     for norm in optax.tree.norm, size:
-        with pytest.warns(
-            UserWarning, match=r"about 2 times.*mean\(\).*local_training"
+        with pytest.raises(
+            ValueError, match=r"about 2 times.*mean\(\).*local_training"
         ):
             jax.jit(norm)(models)
         assert norm(models.mean()) == pytest.approx(norm(DENSE))

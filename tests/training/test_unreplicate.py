@@ -126,7 +126,7 @@ assert one == {
 }, one
 mean = lambda w: bagua_jax.Models.of(w).mean()
 for call in mean, jax.jit(mean):
-    with pytest.warns(UserWarning, match="only this process's models"):
+    with pytest.raises(ValueError, match="only this process's models"):
         call(state["w"])
 restored = serialization.from_bytes(state, serialization.to_bytes(state))
 assert jax.pmap(lambda a, b: a["key"] == b["key"])(state, restored).all()

@@ -22,9 +22,12 @@ def is_placeholder(x: Any) -> bool:
 def for_map_params(template: Any, placeholder: Any, caller: str) -> Any:
     """Fit a state that was made from a placeholder to the state that is being mapped.
 
+    Raises:
+        ValueError: if ``map_params`` cannot pair a tree of the state with its further
+            arguments, and no ``transform_non_params`` gets that tree's leaves.
+
     Warns:
-        UserWarning: if ``map_params`` cannot pair a tree of the state with its further
-            arguments, and so treats its leaves like counters.
+        UserWarning: if that function gets them. As a sharding, its result costs memory.
     """
     scope, kind = {}, added_fields.plain_class(template)
     for name, frame in callers():
@@ -52,12 +55,15 @@ def for_map_params(template: Any, placeholder: Any, caller: str) -> Any:
 
     template = jax.tree.map_with_path(choose, template, real, is_leaf=is_placeholder)
     if left_out:
-        warning.warn(
+        problem = (
             f"{caller}: optax.tree.map_params does not apply your function to "
             f"{', '.join(dict.fromkeys(left_out))} of the state, which is None for "
             "some parameters. To include it, pass is_leaf=lambda x: x is None, and "
             "a function that returns None for None."
         )
+        if scope.get("transform_non_params") is None:
+            raise ValueError(problem)
+        warning.warn(problem)
     return template
 
 

@@ -108,9 +108,13 @@ def expect_rows(
     arrays: Sequence[Any],
     rows: Sequence[Rows | None],
     caller: str,
-    more: str = "",
+    harm: str = "",
 ) -> list[Any]:
-    """Warn, with ``more`` at the end, if an array is not divided as in ``rows``."""
+    """Warn if an array is not divided as in ``rows``.
+
+    Raises:
+        ValueError: instead, if ``harm`` says that a result would then be wrong.
+    """
     at = [i for i, own in enumerate(rows) if own]
     shapes = [arrays[i].shape for i in at]  # `judge` outlives the trace
 
@@ -118,12 +122,17 @@ def expect_rows(
         found, assumed = grid.rows(P(*layout)), rows[at[i]]
         if found is None or assumed is None or found == assumed:
             return None
-        return (
+        fact = (
             f"{caller}: the rows of the batch were taken to be axis {assumed.axis} of "
             f"an array of the shape {shapes[i]}, but it is sharded as "
-            f"{_written(layout)}. XLA has to move activations between the workers, "
-            "which may cost more bytes than the exchange saves. Name the batch: "
-            f"batch=(x, ...), batch_spec={_written(layout)}.{more}"
+            f"{_written(layout)}."
+        )
+        cure = f"Name the batch: batch=(x, ...), batch_spec={_written(layout)}."
+        if harm:
+            raise ValueError(f"{fact} {cure} {harm}")
+        return (
+            f"{fact} XLA has to move activations between the workers, which may cost "
+            f"more bytes than the exchange saves. {cure}"
         )
 
     xs, _ = _expect(grid, [arrays[i] for i in at], judge)

@@ -246,6 +246,18 @@ class Grid:
         assert self.mesh is not None
         return frozenset(self.mesh.explicit_axes)
 
+    def product(self, eqn: Any, *stacks: jax.Array) -> jax.Array:
+        """Run a product, such as a convolution, on each worker's row of its inputs."""
+        layout = self.without_workers(self.layout(eqn.outvars[0].aval.sharding))
+
+        def run(*xs):
+            mesh = jax.sharding.get_abstract_mesh()
+            is_typed = self.mesh is not None and mesh.explicit_axes
+            sharding = NamedSharding(mesh, to_spec(layout)) if is_typed else None
+            return eqn.primitive.bind(*xs, **eqn.params | {"out_sharding": sharding})
+
+        return self.each(run, *stacks)
+
     def each(self, fn: Any, *stacks: jax.Array) -> jax.Array:
         """Run a function on each worker's row of arrays [n, ...], without ``vmap``."""
         if self.mesh is None:

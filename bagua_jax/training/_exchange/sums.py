@@ -181,10 +181,7 @@ class Sums:
         is_on_devices = self.grid.mesh is not None
         if name == "ragged_dot_general" or (name.startswith("conv") and is_on_devices):
             # XLA cannot partition these under vmap: it gathers the activations.
-            params = {
-                k: None if k == "out_sharding" else v for k, v in eqn.params.items()
-            }
-            return self.grid.each(functools.partial(eqn.primitive.bind, **params), *xs)
+            return self.grid.product(eqn, *xs)
         return self.per_worker(eqn, xs)[0]
 
     def _swapped_product(self, eqn: Any, xs: list[Any]) -> jax.Array:

@@ -9,7 +9,6 @@ import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 from jax.core import eval_jaxpr
 
-from bagua_jax._internal import warning
 from bagua_jax.training._exchange import linearity, signatures
 from bagua_jax.training._global_batch.worker_gradients import WorkerGradient
 from bagua_jax.training.workers import Workers
@@ -35,11 +34,8 @@ def each_worker(workers: Workers) -> Callable[[Callable[..., Any]], Callable[...
 
     Raises:
         ValueError: when called, if the step returns a value that differs between
-            workers, such as the norm of the gradients before ``update``.
-
-    Warns:
-        UserWarning: if the step changes gradients in a way that is not linear, as
-            clipping does: each worker then clips its own gradient.
+            workers, such as the norm of the gradients before ``update``; or if it
+            changes them in a way that is not linear. Clip them in the chain instead.
 
     Example:
         >>> import bagua_jax, optax
@@ -108,11 +104,12 @@ def _map(workers: Workers, step: Callable[[], Any]) -> Any:
         raise
     culprit = linearity.first_nonlinear(closed, _GRADIENT, _EXCHANGE)
     if culprit and workers.num_workers > 1:
-        warning.warn(
-            f"each_worker: {culprit} is not linear, and each worker applies it to its "
-            "own gradient. So the training differs from the plain step, which applies "
-            "it to the mean. To clip the mean, use bagua_jax.value_and_grad(loss_fn, "
-            "workers, exchange=...) with your plain optimizer, without each_worker."
+        raise ValueError(
+            f"each_worker: {culprit} is not linear, and each worker would apply it to "
+            "its own gradient, while the plain step applies it to the mean. Put it "
+            "into the chain of spread: after the algorithm for the mean, or before it "
+            "for each worker's own. Or use bagua_jax.value_and_grad(loss_fn, workers, "
+            "exchange=...) with your plain optimizer, without each_worker."
         )
     own = map(jnp.asarray, eval_jaxpr(closed.jaxpr, closed.consts, indices))
     kept, structure = found

@@ -193,7 +193,11 @@ class _Interpreter:
             return None
         pair = [self.split_rows(ins[i].x, k), other.materialize(at)]
         pair = pair if i == 0 else pair[::-1]
-        (out,) = jax.vmap(functools.partial(jaxprs.apply, eqn))(*pair)
+        if self.grid.is_explicit and eqn.primitive.name == "conv_general_dilated":
+            # vmap would merge the workers with the features, which no type describes.
+            out = self.grid.product(eqn, *pair)
+        else:
+            (out,) = jax.vmap(functools.partial(jaxprs.apply, eqn))(*pair)
         return [Global(self._merge_rows(out, out_axis), out_axis)]
 
     def _on_all_rows(self, eqn, ins: list[Value], i: int, k: int) -> list[Value]:

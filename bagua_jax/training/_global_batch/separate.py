@@ -5,7 +5,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from bagua_jax._internal import warning
+from bagua_jax._internal import mesh_axes, warning
 from bagua_jax._internal.mesh_axes import Layout
 from bagua_jax.training._exchange import arguments, gradient, signatures, trees
 from bagua_jax.training._exchange import batch as batches
@@ -30,8 +30,7 @@ _LOCAL_TRAINING = (
     "whole step on each worker's own model and rows."
 )
 _WRONG_ROWS = (
-    " Until then the gradients of Models are wrong, because each model gets rows of "
-    f"other workers. {_LOCAL_TRAINING}"
+    f"Without it, each model would get rows of other workers. {_LOCAL_TRAINING}"
 )
 
 
@@ -128,6 +127,10 @@ def _each_gradient(grid: Grid, v: Value) -> jax.Array:
     if v.terms is None:
         return grid.stack(v.x)
     stack = _times(grid.n, v.terms.parts)
+    if grid.mesh is not None and mesh_axes.is_explicit(grid.mesh):
+        # The terms keep the type of their product, even if the loss reshards a weight.
+        layout = grid.without_workers(grid.typed_layout(v.x))
+        stack = mesh_axes.retyped(stack, grid.mesh, (grid.axes, *layout))
     return grid.place(stack if v.rest is None else stack + grid.whole(v.rest)[None])
 
 
@@ -171,7 +174,7 @@ def _of_models(grid: Grid, loss_fn: Any, params: Any, others: Any, *batch: Any) 
 
     loss, aux, parts, averaged = interpreter.of_models(loss_of, models, grid, find_rows)
     if grid.n > 1:
-        _warn_unless_local(grid, loss_of, models, averaged, batch)
+        _check_locality(grid, loss_of, models, averaged, batch)
     parts, tree = jax.tree.flatten(parts)
     stacks, dtypes = [_times(grid.n, x) for x in parts], [x.dtype for x in parts]
     own = iter(tree.unflatten(_as_gradients(grid, stacks, dtypes, _LOCAL_TRAINING)))
@@ -179,18 +182,17 @@ def _of_models(grid: Grid, loss_fn: Any, params: Any, others: Any, *batch: Any) 
     return (loss, aux), grads
 
 
-def _warn_unless_local(
+def _check_locality(
     grid: Grid, loss_of: Any, models: Any, averaged: list[str], batch: tuple
 ) -> None:
     """Say if the gradient of a worker is not that of its own model and rows alone."""
     if averaged:
-        warning.warn(
+        raise ValueError(
             f"{_CALLER}: with Models, "
-            f"{averaged[0]}{' and others' * (len(averaged) > 1)} runs on the mean of "
-            "the workers' models, not on each worker's own. So the gradients are not "
-            f"those of local steps, and every step communicates. {_LOCAL_TRAINING}"
+            f"{averaged[0]}{' and others' * (len(averaged) > 1)} can only run on the "
+            "mean of the workers' models, so a worker would not get the gradient of "
+            f"its own. {_LOCAL_TRAINING}"
         )
-        return
     crossings = []
 
     def inspect(models):

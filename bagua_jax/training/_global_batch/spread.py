@@ -79,7 +79,7 @@ def spread(
 
         If the step adds gradients up in a loop, or needs arrays, decorate it with
         :func:`bagua_jax.each_worker`, below ``jax.jit``. It then sees one worker's
-        gradients, and clips each worker's own gradient, with a warning.
+        gradients, and may only add, scale and cast them.
 
         If parameters are sharded over the workers (FSDP), XLA gathers parameters and
         state, and the call warns; pass a compressor as ``exchange=`` instead. If they

@@ -261,16 +261,17 @@ class Models:
     def mean(self) -> Any:
         """Average the models, to evaluate or export the result.
 
-        Warns:
-            UserWarning: if the rows are only those of one process, as ``jax.pmap``
+        Raises:
+            ValueError: if the rows are only those of one process, as ``jax.pmap``
                 returns them. :func:`bagua_jax.unreplicate` averages all processes.
         """
         if any(map(_is_of_one_process, jax.tree.leaves(self.each))):
-            warning.warn(
+            raise ValueError(
                 "Models.mean: these arrays hold only this process's models, so the "
-                f"mean leaves out the other {processes.count() - 1} of "
+                f"mean would omit the other {processes.count() - 1} of "
                 f"{processes.count()} processes. For a state of jax.pmap, call "
-                "bagua_jax.unreplicate(params) in every process."
+                "bagua_jax.unreplicate(params) in every process. For this process's "
+                "mean, average the arrays of models.each yourself."
             )
         return reduce_models(self, loops.average)
 
@@ -280,7 +281,7 @@ class Models:
 
     def tree_flatten_with_keys(self) -> tuple[tuple[Any, ...], None]:
         """Return the children with their keys, for ``jax.tree``."""
-        _warn_if_for_a_norm(self, sys._getframe().f_back)
+        _refuse_norm(self, sys._getframe().f_back)
         return ((jax.tree_util.GetAttrKey("each"), self.each),), None
 
     @classmethod
@@ -298,8 +299,8 @@ def _is_of_one_process(x: Any) -> bool:
     return getattr(x, "is_fully_addressable", True)
 
 
-def _warn_if_for_a_norm(models: Models, frame: FrameType | None) -> None:
-    """Warn if a function that takes a norm walks the tree.
+def _refuse_norm(models: Models, frame: FrameType | None) -> None:
+    """Raise if a function that takes a norm walks the tree.
 
     It gets ordinary arrays [n, ...], so only its code shows what it does with them.
     """
@@ -320,10 +321,11 @@ def _warn_if_for_a_norm(models: Models, frame: FrameType | None) -> None:
         return
     shapes = [getattr(x, "shape", ()) for x in jax.tree.leaves(models.each)]
     if (n := max((shape[0] for shape in shapes if shape), default=1)) > 1:
-        warning.warn(
+        raise ValueError(
             f"Models: {name} reads the models of all {n} workers, so a "
             f"norm is about {n**0.5:.3g} times that of one model. Pass it "
-            "models.mean(). Or keep your plain parameters, and wrap the step: "
+            "models.mean(), or models.each if it expects a row for each worker. Or "
+            "keep your plain parameters, and wrap the step: "
             "bagua_jax.local_training(train_step, algorithm, workers, params=...)."
         )
 

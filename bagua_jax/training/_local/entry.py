@@ -119,9 +119,9 @@ def local_training(
 
         **A shard_map over the workers' axis** runs all its shards inside each of the n
         workers, so a shard has n times fewer examples. That changes mixup, local
-        negatives and local batch statistics, and a warning states both sizes. To keep
-        the shards, and for experts, put the workers on a mesh axis that the step does
-        not name.
+        negatives and local batch statistics, so these are refused. To keep the
+        shards, and for experts, put the workers on a mesh axis that the step does not
+        name.
 
         **Running statistics** of the type ``nnx.BatchStat`` are averaged without the
         outer optimizer and without compression. ``eager_diloco`` leaves them to each

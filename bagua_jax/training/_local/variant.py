@@ -211,9 +211,7 @@ class Variant:
         whole = tracing.with_all_rows(step, ordinary, form, types)
         built_in = batch_size.warn_if_built_in(traced.jaxpr, inputs, whole)
         settings.built_in.extend(built_in)
-        shard_rows.warn_if_divided_twice(
-            traced.jaxpr, ordinary.types, settings.workers, whole
-        )
+        shard_rows.check(traced.jaxpr, ordinary.types, settings.workers, whole)
         self.programs[signature] = Program(
             self.layout,
             traced,

@@ -2,6 +2,7 @@
 
 import functools
 import warnings
+from contextlib import nullcontext
 
 import jax
 import jax.numpy as jnp
@@ -74,16 +75,25 @@ BODIES = {  # a loss, and whether it depends on the size of the shards
 )
 @pytest.mark.parametrize("rows", [1, 3, 4])  # with 4, the batch has the weights' shape
 @pytest.mark.parametrize("name", BODIES)
-def test_smaller_shards_cause_a_warning_if_they_change_the_result(name, rows):
+def test_smaller_shards_are_refused_if_they_change_the_result(name, rows):
     (body, differs), mesh = BODIES[name], make_mesh((2,), ("data",))
     step = wrap(step_with(body, mesh), mesh, batch_axes=0)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
-        step.init(
-            {"params": jax.ShapeDtypeStruct((8, 8), "float32")}, draw(4 * rows, 8)
-        )
+    state = {"params": jax.ShapeDtypeStruct((8, 8), "float32")}
     text = f"rows of a shard are {rows} instead of {2 * rows}"
-    assert [text in str(w.message) for w in said] == [True] * differs
+    for _ in range(2):
+        with pytest.raises(ValueError, match=text) if differs else nullcontext():
+            step.init(state, draw(4 * rows, 8))
+
+
+def test_rows_that_are_sorted_for_experts_only_cause_a_warning():
+    def routed(w, x):
+        order = jnp.argsort(x[:, 0])
+        return mean(jnp.sin(x[order] @ w)[jnp.argsort(order)])
+
+    mesh = make_mesh((2,), ("data",))
+    step = wrap(step_with(routed, mesh), mesh, batch_axes=0)
+    with pytest.warns(UserWarning, match="rows of a shard are 3 instead of 6"):
+        step.init({"params": jax.ShapeDtypeStruct((8, 8), "float32")}, draw(12, 8))
 
 
 def test_sharded_weights_with_the_shape_of_the_batch_have_no_rows():

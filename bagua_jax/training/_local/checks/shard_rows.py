@@ -3,10 +3,12 @@
 Each of n workers divides its own rows into all the shards, so a shard has n times fewer
 rows than in the plain step. That changes nothing if the body treats each row alone, or
 adds up the rows and then sums over the shards. Mixup, local negatives and local batch
-statistics do change. A doubt costs a warning.
+statistics do change, and are refused. A kernel, a sort or a loop over the rows may well
+treat each row alone, so a body with one of them only causes a warning.
 """
 
 import functools
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -25,6 +27,8 @@ from bagua_jax.training.workers import Workers
 _Mark = frozenset[int]
 _NOTHING: _Mark = frozenset()
 _TOTAL: _Mark = frozenset([0])  # a sum or an extreme of one shard's rows
+_UNDERSTOOD = kinds.ELEMENTWISE | kinds.REDUCTIONS | kinds.CONTRACTIONS
+_UNDERSTOOD |= kinds.CUMULATIVE | (kinds.MOVES - kinds.RESHAPES)
 
 
 class _Map(NamedTuple):
@@ -34,18 +38,25 @@ class _Map(NamedTuple):
     axes: set[str]
     rows: int  # of one shard
     mixing: str  # the first operation that combines them; "" if there is none
+    is_certain: bool  # whether all such operations are understood
 
 
-def warn_if_divided_twice(
+def check(
     jaxpr: Any, state: Sequence[Any], workers: Workers, trace_whole: Callable[[], Any]
 ) -> None:
-    """Warn if smaller shards may change the result of a ``shard_map``.
+    """Find out whether smaller shards change the result of a ``shard_map``.
 
     Args:
         jaxpr: the step, traced with one worker's rows.
         state: the types of its state's arrays.
         workers: the workers.
         trace_whole: from :func:`.tracing.with_all_rows`; called only on a suspicion.
+
+    Raises:
+        ValueError: if they do.
+
+    Warns:
+        UserWarning: if they may.
     """
     n, shapes = workers.shape[0], {x.shape for x in state}
     inside = {*getattr(workers.mesh, "shape", {}).items()} - {(workers.axes[0], n)}
@@ -71,22 +82,26 @@ def warn_if_divided_twice(
         is_batch = functools.partial(has_rows, k)
         if (found := _analyse(eqn, is_batch, inside)) is None:
             continue
-        mixing = found.mixing
+        mixing, is_certain = found.mixing, found.is_certain
         if found.rows == 1:  # JAX traces no roll of one row, and may squeeze it away
             whole = with_all_rows(k)
             again = whole and _analyse(whole, is_batch, inside)
             mixing = again.mixing if again else mixing or "its body"
-        if mixing:
-            warning.warn(
-                "local_training: each worker divides its own rows again for the "
-                f"shard_map at {found.line}, so the rows of a shard are {found.rows} "
-                f"instead of {n * found.rows}. The step may compute something else, "
-                f"because {mixing} can combine them, as mixup and local batch "
-                "statistics do. Add an axis for the workers to the mesh, which the "
-                "step does not name, and shard the batch over it, too; "
-                f"{' and '.join(map(repr, sorted(found.axes)))} may then have the size "
-                "1."
-            )
+            is_certain = bool(again) and again.is_certain
+        if not mixing:
+            continue
+        problem = (
+            "local_training: each worker divides its own rows again for the "
+            f"shard_map at {found.line}, so the rows of a shard are {found.rows} "
+            f"instead of {n * found.rows}. The step may compute something else, "
+            f"because {mixing} can combine them, as mixup and local batch statistics "
+            "do. Add an axis for the workers to the mesh, which the step does not "
+            "name, and shard the batch over it, too; "
+            f"{' and '.join(map(repr, sorted(found.axes)))} may then have the size 1."
+        )
+        if is_certain:
+            raise ValueError(problem)
+        warning.warn(problem)
 
 
 def _shard_maps(closed: Any) -> Iterator[Any]:
@@ -122,12 +137,25 @@ def _analyse(
         used.update(cuts)
     if not rows:
         return None
-    mixing = _first_mixing(form.body, given, used)
-    return _Map(marks.line(eqn) or "the step", used, rows[0], mixing)
+    found = _mixing(form.body, given, used)
+    first = [found[0].primitive.name, marks.line(found[0])] if found else []
+    is_certain = all(x.primitive.name in _UNDERSTOOD for x in found) and not any(
+        map(
+            _scans_rows, forms.all_equations(form.body.jaxpr), itertools.repeat(rows[0])
+        )
+    )
+    mixing = " at ".join(filter(None, first))
+    return _Map(marks.line(eqn) or "the step", used, rows[0], mixing, is_certain)
 
 
-def _first_mixing(body: forms.Body, given: list[_Mark], axes: set[str]) -> str:
-    found: list[str] = []
+def _scans_rows(eqn: Any, rows: int) -> bool:
+    form = forms.nested(eqn)
+    return isinstance(form, forms.Scan) and form.length == rows
+
+
+def _mixing(body: forms.Body, given: list[_Mark], axes: set[str]) -> list[Any]:
+    """Return the equations that combine rows."""
+    found = []
     counted = _counted_dimensions(body)
 
     def rule(eqn, inputs):
@@ -135,13 +163,11 @@ def _first_mixing(body: forms.Body, given: list[_Mark], axes: set[str]) -> str:
             inputs = _rows_in_indices(eqn, inputs, dims)
         outputs = _follow(eqn, inputs, axes)
         if outputs is None:
-            found.append(
-                " at ".join(filter(None, [str(eqn.primitive), marks.line(eqn)]))
-            )
+            found.append(eqn)
         return outputs or [_NOTHING] * len(eqn.outvars)
 
     jaxprs.propagate(body, given, lambda each: _NOTHING.union(*each), rule)
-    return next(iter(found), "")
+    return found
 
 
 def _counted_dimensions(body: forms.Body) -> dict[int, _Mark]:

@@ -18,7 +18,6 @@ from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.time_and_bytes import costs
 from bagua_jax.experiments.config import ConfigError
-from bagua_jax.experiments.config.sweep import grid_of
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks.data import shard
@@ -536,8 +535,12 @@ def test_the_curve_of_a_page_ends_with_its_shortest_seed():
 def test_one_client_is_not_the_share_of_all_clients(lab, compare):
     path = lab.config(where="simulate", algorithms=["fedavg(local_steps=2)"], steps=2)
     words = "sweep", path, "--output", str(lab.root / "runs"), "--grid"
-    with pytest.warns(UserWarning, match="1 is one client"):
-        grid_of(experiments.config.load(path), ["participation=0.5,1"])
+    for cohorts in "0.5,1", "1,50%", "cyclic(0.5),cyclic(1)":
+        status, _, err = lab.main(*words, f"participation={cohorts}")
+        assert status == 2 and "1 is one client" in err and "write 1.0" in err
+    assert not (lab.root / "runs").exists()
+    for cohorts in "0.5,1.0", "0.5,sampled(1)", "1,2,4":
+        assert lab.main(*words, f"participation={cohorts}", "--check")[0] == 0
     assert lab.main(*words, "participation=1,1.0")[0] == 0
     seen = compare(experiments.load(lab.root / "runs"), panel="participation")
     assert {x.get_text() for x in seen.panel.get_xticklabels()} == {"1", "1 client"}

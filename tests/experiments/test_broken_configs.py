@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from bagua_jax.experiments import cli, config
+from bagua_jax.experiments.config.messages import NEXT_MISTAKE
 
 # The command would only print warnings, so they must not fail these tests.
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -105,7 +106,8 @@ def answer(tmp_path_factory, devices):
             status = cli.main(["run", file.name, "--check", *flags])
             said = capsys.readouterr()
             assert "Traceback" not in said.out + said.err
-            assert status == 0 or status == 2 and 0 < len(said.err) < 2_000, said.err
+            longest = max(map(len, said.err.split(NEXT_MISTAKE)))
+            assert status == 0 or status == 2 and 0 < longest < 2_000, said.err
             assert started == []
             assert [path.name for path in Path().iterdir()] == [file.name]
 

@@ -493,10 +493,6 @@ def test_algorithms_are_selected_by_label_then_by_name():
 
 def test_runs_too_short_for_their_algorithm_cause_a_warning():
     short = dataclasses.replace(BASE, steps=20)
-    arguments = {"learning_rate": 0.1, "warmup_steps": 20}
-    algorithm = AlgorithmConfig("qadam", arguments=arguments)
-    with pytest.warns(UserWarning, match="warmup_steps is 20.*--steps 84 or more"):
-        catalog.resolve(dataclasses.replace(short, algorithms=(algorithm,)))
     algorithm = AlgorithmConfig("local_sgd", arguments={"local_steps": 21})
     with pytest.warns(UserWarning, match="local_steps: 4 in the config"):
         catalog.resolve(dataclasses.replace(short, algorithms=(algorithm,)))

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from bagua_jax import algorithms, experiments
-from bagua_jax.experiments import config
+from bagua_jax import aggregators, algorithms
+from bagua_jax.experiments import cli, config
 from bagua_jax.experiments._catalog import examples, manual
-from bagua_jax.experiments._commands import tune
+from bagua_jax.experiments._commands import sweep, tune
 from bagua_jax.experiments._reports.quality import direction, stalled
-from bagua_jax.experiments.config import catalog, optimizers
+from bagua_jax.experiments.config import catalog, names, optimizers
 from bagua_jax.experiments.runs.finished import Finished
 
 BASE = {"experiment": "e", "task": "quadratic", "workers": 4}
@@ -73,7 +73,10 @@ def test_the_momentum_of_a_custom_optimizer_counts():
     [
         ("sgd(0.01)", {"momentum": 0.5}, "sgd(0.01, momentum=0.5)"),
         ("sgd(cosine(0.02))", "lion", "lion(cosine(0.02))"),
-        ("adamw(0.001)", {"momentum": 0.5}, "sgd(0.001, momentum=0.5)"),
+        ("adam(0.001, b1=0.8)", {"learning_rate": 0.1}, "adam(0.1, b1=0.8)"),
+        ("adam(0.001, b1=0.8)", "adam(0.1)", "adam(0.1)"),
+        ("adam(0.001)", {"name": "sgd", "momentum": 0.5}, "sgd(0.001, momentum=0.5)"),
+        ("sgd(0.01, momentum=0.9)", {"momentum": None}, "sgd(0.01)"),
         (
             "sgd(0.01, weight_decay=1e-5)",
             {"momentum": 0.5},
@@ -81,28 +84,35 @@ def test_the_momentum_of_a_custom_optimizer_counts():
         ),
     ],
 )
-def test_an_entry_without_a_rate_is_advised_the_experiments(check, shared, own, meant):
-    entry = {"name": "gradient_allreduce", "optimizer": own}
-    err = check("run", optimizer=shared, algorithms=[entry])
-    assert err.count("warning:") == 1 and "gets the default 0.1" in err
-    cure = config.read_yaml(re.findall(r"Write (\{.*\})", err)[0])
-    cured = experiment(entry | {"optimizer": cure}).algorithms[0].optimizer
-    assert cured == experiment("bytegrad", optimizer=meant).optimizer
-    assert not check("run", optimizer=shared, algorithms=[entry | {"optimizer": cure}])
+def test_an_entry_takes_what_it_leaves_out_from_the_experiment(shared, own, meant):
+    whole = experiment({"name": "bytegrad", "optimizer": own}, optimizer=shared)
+    for each in whole, config.parse_experiment(config.read_yaml(config.dump(whole))):
+        run = catalog.written_out(each.algorithms[0], each)
+        assert run.optimizer == experiment("bytegrad", optimizer=meant).optimizer
 
 
-def test_flags_keywords_and_grids_decide_whether_a_rate_is_lost(check, tmp_path):
-    entry = {"name": "gradient_allreduce", "optimizer": {"momentum": 0.5}}
-    fields = {"optimizer": "sgd(0.01)", "algorithms": [entry]}
-    assert not check("run", optimizer="sgd(0.1)", algorithms=[entry])
-    assert not check("sweep", "--grid", "optimizer.learning_rate=1,2", **fields)
-    assert "no rate" in check("sweep", "--grid", "seed=0,1", **fields)
-    flag = "--algorithms", "{name: bytegrad, optimizer: {momentum: 0.5}}"
-    assert "no rate" in check("run", *flag, optimizer="sgd(0.01)")
-    with pytest.raises(UserWarning, match=r"not the experiment's 0\.01"):
-        experiments.run(BASE | fields, output=str(tmp_path))
-    with pytest.raises(UserWarning, match=r"not the experiment's 0\.01"):
-        experiments.run(BASE, output=str(tmp_path), **fields)
+def test_flags_and_grids_reach_an_entrys_optimizer_without_a_name(lab):
+    entry = {"name": "bytegrad", "optimizer": {"b2": 0.5}}
+    path = lab.config(optimizer="adam(0.01)", algorithms=[entry])
+
+    def used(*flags):
+        runs = sweep.runs_of(cli.parse(["sweep", path, *flags]))
+        return [[*run.identity["optimizer"].values()] for run in runs]
+
+    assert used("--optimizer.name", "lion", "--grid", "seed=0") == [["lion", 0.01, 0.5]]
+    assert used("--grid", "optimizer.b1=0", "optimizer.learning_rate=1,2") == [
+        ["adam", 1, 0, 0.5],
+        ["adam", 2, 0, 0.5],
+    ]
+    assert used("--grid", "algorithms.bytegrad.optimizer.b2=0") == [["adam", 0.01, 0]]
+
+
+def test_an_outer_optimizer_without_a_name_is_not_taken_for_plain_sgd():
+    entry = {"name": "diloco", "local_steps": 2}
+    outer = {"learning_rate": 0.5}
+    with pytest.raises(config.ConfigError, match=r"outer_optimizer: .*`name: sgd`"):
+        catalog.resolve(experiment(entry | {"outer_optimizer": outer}))
+    catalog.resolve(experiment(entry | {"outer_optimizer": outer | {"name": "sgd"}}))
 
 
 def test_the_manuals_decreasing_rate_is_a_over_t_plus_b(tmp_path, monkeypatch):
@@ -224,3 +234,46 @@ def test_the_refusal_of_a_missing_argument_has_an_entry_that_works():
     assert refused > 30
     with pytest.raises(config.ConfigError, match=r"\{name: fedprox, proximal: 0.01\}"):
         catalog.resolve(experiment("fedprox", local_epochs=1, rounds=2))
+
+
+def test_every_default_that_list_prints_can_be_pasted():
+    def pasted(name, kind):
+        (found,) = (x for x in manual.look_up(name) if x.kind == kind)
+        known = [(k, x) for k, x, _ in found.arguments if x not in ("", "built in")]
+        return {k: config.read_yaml(x) for k, x in known}
+
+    for name in aggregators.REGISTRY:
+        call = {"name": name} | pasted(name, "aggregators")
+        names.build(call, aggregators.REGISTRY, "", "", aggregators.Aggregator)
+    for name in "streaming_diloco", "cocktail_sgd":
+        entry = pasted(name, "algorithms") | config.read_yaml(examples._as_entry(name))
+        catalog.resolve(experiment(entry))
+    for name in "muon", "prodigy", "dog", "adopt":
+        fields = {"name": name} | pasted(name, "optimizers") | {"learning_rate": 0.1}
+        catalog.resolve(experiment("gradient_allreduce", optimizer=fields))
+    optimizers.rate(
+        {"name": "step_decay", "peak": 1} | pasted("step_decay", "schedules"), 9, ""
+    )
+
+
+def test_calls_in_the_texts_of_list_are_those_of_configs():
+    def text(name):
+        (found,) = (x for x in manual.look_up(name) if x.kind == "algorithms")
+        return " ".join([found.text, *(row[2] for row in found.arguments)])
+
+    assert " ring(self_weight=0.9)" in text("moniqua")
+    assert " median()" in text("compressed_mean")
+    assert "Memory(decay=0.9)" in text("diloco")
+    entry = {"name": "compressed_mean", "compressor": "sign(l1)", "plan": "all_gather"}
+    call, mapping = (
+        catalog.resolve(experiment(entry | {"memory": memory}))
+        for memory in ("Memory(decay=0.9)", {"decay": 0.9})
+    )
+    assert call == mapping
+
+
+def test_list_has_aggregators_and_calls_no_selection_valid(lab):
+    assert "centered_clip" in lab.main("list", "aggregators")[1]
+    assert "trimmed_mean, of aggregators" in lab.main("list", "trimmed_mean")[1]
+    status, _, err = lab.main("list", "trimed_mean")
+    assert status == 2 and "did you mean 'trimmed_mean'" in err and "Valid" not in err

@@ -108,8 +108,9 @@ def test_a_clock_does_not_give_a_larger_batch_away_in_silence():
         config = config_of(SINGLE | own, step_seconds="0.1")
         return warnings_of(lambda: catalog.resolve(config))
 
-    (message,) = said(batch_size=64)
-    assert "use accumulate" in message and not said(accumulate=2, workers=1)
+    with pytest.raises(configs.ConfigError, match="use accumulate instead"):
+        said(batch_size=64)
+    assert not said(accumulate=2) and not said(batch_size=32)
 
 
 # --- grids and fractions ---

@@ -93,10 +93,11 @@ def test_a_field_of_the_outer_optimizer_leaves_its_defaults(name, given, momentu
     catalog.try_out(run)
 
 
-def test_a_section_that_would_start_from_sgd_says_so():
-    with pytest.warns(UserWarning, match="plain sgd.*inner_optimizer with a name"):
-        entry = {"name": "acco", "learning_rate": 0.1}
-        changed(entry, {"algorithms.a.inner_optimizer.learning_rate": 0.5})
+def test_no_section_starts_from_sgd_unasked():
+    entry = {"name": "acco", "learning_rate": 0.1}
+    run = changed(entry, {"algorithms.a.inner_optimizer.learning_rate": 0.5})
+    with pytest.raises(config.ConfigError, match=r"inner_optimizer: .*plain sgd"):
+        catalog.try_out(run)
     path = "algorithms.a.outer_optimizer.learning_rate"
     named = {"name": "diloco", "outer_optimizer": {"name": "adam", "b1": 0.5}}
     assert changed(named, {path: 0.5}).algorithm.arguments["outer_optimizer"] == {
@@ -105,10 +106,7 @@ def test_a_section_that_would_start_from_sgd_says_so():
         "learning_rate": 0.5,
     }
     entry = {"name": "bytegrad", "optimizer": {"learning_rate": 0.3}}
-    with pytest.warns(UserWarning, match="has no name, so it is sgd") as said:
-        changed(entry, {})
-    cure = yaml.safe_load(re.search(r"\{.*\}", str(said[0].message))[0])
-    run = changed(entry | {"optimizer": cure}, {})
+    run = changed(entry, {})
     assert run.identity["optimizer"] == ADAMW | {"learning_rate": 0.3}
 
 

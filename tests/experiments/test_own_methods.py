@@ -238,10 +238,10 @@ def test_statistics_that_never_reach_the_model_are_not_checked(lab, plain):
     np.testing.assert_allclose(models(fixed), models(fedavg), atol=1e-5)
 
 
-@pytest.mark.release_except("1.0-16-4-2")
+@pytest.mark.release_except("1.0-16-4-1")
 @pytest.mark.parametrize(
     ("participation", "steps", "eval_every", "warned"),
-    [(1.0, 16, 4, 2), (2, 16, 4, 1), (1.0, 20, 10, 0), (None, 16, 4, 0)],
+    [(1.0, 16, 4, 1), (2, 16, 4, 1), (1.0, 20, 10, 0), (None, 16, 4, 0)],
 )
 def test_steps_that_a_result_lacks_are_named(
     lab, plain, participation, steps, eval_every, warned
@@ -251,7 +251,7 @@ def test_steps_that_a_result_lacks_are_named(
     fields |= {"steps": steps, "eval_every": eval_every}
     status, _, complaint = lab.run(**fields, algorithms=["local_sgd(local_steps=10)"])
     assert status == 0 and complaint.count("inside a round") == warned
-    assert ("drops the last 6. Add 4" in complaint) == bool(warned)
+    assert ("the last 6 only cost time. Add 4" in complaint) == bool(warned)
 
 
 def test_a_mean_of_integers_is_weighted_without_client(lab, plain):

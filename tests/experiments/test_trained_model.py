@@ -62,7 +62,6 @@ class Normed(nn.Module):
     [
         {"algorithms": ["decentralized"], "optimizer": FREE, "where": "devices"},
         {"participation": 2},  # it ends inside a round
-        {"participation": 2, "steps": 8, "optimizer": FREE},
         at_release({"algorithms": ["bytegrad"], "optimizer": FREE, "on_nan": "skip"}),
         at_release({"algorithms": ["gradient_allreduce"], "participation": 2}),
         at_release(
@@ -79,7 +78,6 @@ class Normed(nn.Module):
     ],
     ids=lambda fields: "-".join(fields),
 )
-@pytest.mark.filterwarnings("ignore:.*keeps a second model")
 def test_numpy_computes_the_test_loss_from_the_file(fields, lab):
     run = train(lab, from_model(Normed(), X, Y, test=(X, Y)), **fields)
     variables = {"params": run.model(), **run.model("state")}

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import compressors, topologies
+from bagua_jax import aggregators, compressors, topologies
 from bagua_jax._internal import baselines
 from bagua_jax.compressors import Compressor
 from bagua_jax.experiments import tasks
@@ -146,6 +146,10 @@ LISTS = {
         "For 8 workers, float32. ρ: factor by which a step shrinks the distance to "
         "consensus, as the geometric mean over a period; 0 means exact consensus after "
         "one period.",
+    ),
+    "aggregators": Kind(
+        lambda: _summary_rows(aggregators.REGISTRY),
+        caption="An algorithm's argument `aggregator` replaces the workers' mean.",
     ),
     "tasks": Kind(
         lambda: _summary_rows(tasks.TASKS),

@@ -1,6 +1,5 @@
 """Descriptions that ``bagua-jax list NAME`` prints."""
 
-import difflib
 import inspect
 import re
 import textwrap
@@ -9,7 +8,7 @@ from typing import Any, NamedTuple
 
 import docstring_parser
 
-from bagua_jax import compressors, entries, topologies
+from bagua_jax import aggregators, compressors, entries, topologies
 from bagua_jax._internal import baselines
 from bagua_jax.algorithms import REGISTRY as ALGORITHMS
 from bagua_jax.experiments import config as configs
@@ -39,6 +38,12 @@ _SECTION = re.compile(
     r"(.*\n(?:(?: .*)?\n)*)",
     re.MULTILINE,
 )
+_IN_A_CONFIG = {  # how docstrings write a value -> how a config does
+    r"\btopologies\.(\w+)\(n\b,? ?": r"\1(",
+    r"\b(?:aggregators|compressors)\.(\w+\()": r"\1",
+    r"\bmath\.inf\b": "1e38",
+    r"\bowners=workers\.shape": "owners=[NODES, PER_NODE]",
+}
 _EXAMPLE_CALLS = {"by_speed": "by_speed(100, geo)", "cast": "cast(bfloat16)"}
 _EXAMPLE_CALLS |= {name: f"{name}(0.1)" for name in optimizers.SCHEDULES}
 
@@ -89,6 +94,7 @@ def look_up(name: str) -> list[Entry]:
         "algorithms": {k: entry.factory for k, entry in ALGORITHMS.items()},
         "compressors": compressors.REGISTRY | {"by_speed": links.by_speed},
         "topologies": dict(topologies.REGISTRY),
+        "aggregators": dict(aggregators.REGISTRY),
         "tasks": dict(tasks.TASKS),
         "optimizers": dict(optimizers.OPTIMIZERS),
         "schedules": dict(optimizers.SCHEDULES),
@@ -105,8 +111,7 @@ def look_up(name: str) -> list[Entry]:
     if not found:
         everything = [*known, *(n for registry in known.values() for n in registry)]
         everything += [x.name.lower() for x in baselines.BASELINES]
-        near = difflib.get_close_matches(name, everything, n=8, cutoff=0.4)
-        raise unknown("list", name, near or known, "name")
+        raise unknown("list", name, dict.fromkeys(everything), "name", "bagua-jax list")
     return found
 
 
@@ -205,9 +210,14 @@ def _argument_rows(thing: Callable[..., Any], docs: dict[str, str]):
 
 
 def _format_default(value: Any) -> str:
+    """Write a default as a config does."""
+    if isinstance(value, tuple):
+        return f"[{', '.join(map(_format_default, value))}]"
+    if inspect.isfunction(value):
+        return "built in"  # only Python can pass a function
     if hasattr(value, "facts"):
         return value.facts.name
-    return getattr(value, "__name__", None) or str(value)
+    return getattr(value, "__name__", None) or str(value) or '""'
 
 
 def _strip_markup(text: str) -> str:
@@ -218,6 +228,8 @@ def _strip_markup(text: str) -> str:
     """
     text = re.sub(r":math:`+([^`]*)`+", lambda found: readable(found[1]), text)
     text = re.sub(r":\w+:`~?(?:[\w.]+\.)?([^`]*)`", r"\1", text).replace("``", "")
+    for python, config in _IN_A_CONFIG.items():
+        text = re.sub(python, config, text)
     text = re.sub(r"`([A-Z][^`]*)`(?=,)", r'"\1"', text)  # the title of a paper
     written, in_formula = [], False
     for part in re.split(r"\n\s*\n", text):

@@ -14,9 +14,9 @@ class ListCommand:
     """List everything that a config can name, or explain one name.
 
     Attributes:
-        what: One of algorithms, baselines, compressors, topologies, tasks, optimizers,
-            schedules, configs or all; or a name to explain, such as bytegrad, FedAvg,
-            topk or your own module:name.
+        what: One of algorithms, baselines, compressors, topologies, aggregators, tasks,
+            optimizers, schedules, configs or all; or a name to explain, such as
+            bytegrad, FedAvg, topk or your own module:name.
     """
 
     what: tyro.conf.Positional[str] = "all"

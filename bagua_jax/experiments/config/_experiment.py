@@ -24,6 +24,7 @@ from bagua_jax.experiments.config._methods import (
     parse_algorithms,
 )
 from bagua_jax.experiments.config._timeline import Timeline
+from bagua_jax.experiments.config._types import check_value
 from bagua_jax.experiments.config._waiting import Buffer
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -88,6 +89,16 @@ class ExperimentConfig(Conditions):
                     f"algorithms: {labels.count(label)} entries have the label "
                     f"{quote(label)}; give each its own label."
                 )
+
+    def _optimizer_of(self, algorithm: AlgorithmConfig) -> OptimizerConfig:
+        """Return an entry's optimizer, completed by that of this config."""
+        own = algorithm.optimizer
+        if own is None or own._written is None:
+            return own or self.optimizer
+        shared = optimizer_to_dict(self.optimizer)
+        inherited = {key: x for key, x in shared.items() if own._inherits(key)}
+        fields = inherited | optimizer_to_dict(own)
+        return check_value(fields, OptimizerConfig, "optimizer")
 
     def run(self, algorithm: AlgorithmConfig, optimizer: OptimizerConfig) -> "Run":
         """Make the run of one algorithm whose arguments are all given."""

@@ -10,6 +10,7 @@ from typing import Any, Literal
 import yaml
 from yaml.representer import Representer, SafeRepresenter
 
+from bagua_jax.experiments.config._mistakes import together
 from bagua_jax.experiments.config.messages import (
     UNWRITABLE,
     ConfigError,
@@ -89,15 +90,20 @@ def require_ranges(
         ConfigError: if a value is out of range. The message names the field, its range
             and the value.
     """
-    for name, (low, high) in ranges.items():
-        value = getattr(owner, name)
-        for number in value if isinstance(value, tuple) else (value,):
-            if number in (None, "full") or low <= number <= high:
-                continue
-            bounds = f"from {low:,} to {high:,}"
-            if low == POSITIVE[0]:
-                bounds = f"positive and at most {high:,}"
-            raise ConfigError(f"{prefix}{name}: must be {bounds}, got {quote(number)}.")
+    with together() as noted:
+        for name, (low, high) in ranges.items():
+            with noted:
+                _require_range(getattr(owner, name), low, high, prefix + name)
+
+
+def _require_range(value: Any, low: float, high: float, name: str) -> None:
+    for number in value if isinstance(value, tuple) else (value,):
+        if number in (None, "full") or low <= number <= high:
+            continue
+        bounds = f"from {low:,} to {high:,}"
+        if low == POSITIVE[0]:
+            bounds = f"positive and at most {high:,}"
+        raise ConfigError(f"{name}: must be {bounds}, got {quote(number)}.")
 
 
 def ranges(kind: type) -> dict[str, tuple[float, float]]:

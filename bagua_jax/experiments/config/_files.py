@@ -1,23 +1,29 @@
 """Read and write config files."""
 
+import contextlib
 import dataclasses
 import importlib.resources
 import inspect
 import os
+import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from bagua_jax._internal.old_versions.runs import meanings
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments.config import _entry_optimizers
+from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._experiment import LENGTHS, ExperimentConfig, Run
 from bagua_jax.experiments.config._fields import Default
 from bagua_jax.experiments.config._methods import (
+    AlgorithmConfig,
     OptimizerConfig,
     algorithm_to_dict,
     optimizer_to_dict,
+    parse_algorithm,
     parse_algorithms,
 )
+from bagua_jax.experiments.config._mistakes import Noted, each_of
 from bagua_jax.experiments.config._types import parse_dataclass
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -30,6 +36,14 @@ from bagua_jax.experiments.config.strict_yaml import (
     read_yaml,
     write_yaml,
 )
+
+_Further = Callable[[ExperimentConfig], None]
+# They replace required fields with a mistake, so that the others can be checked.
+_STAND_INS = {
+    "experiment": "experiment",
+    "task": "quadratic",
+    "algorithms": (AlgorithmConfig("gradient_allreduce"),),
+}
 
 
 def shipped() -> dict[str, Path]:
@@ -71,6 +85,11 @@ def load(source: str | Path) -> ExperimentConfig:
     Raises:
         ConfigError: if there is no such config, or it is not valid.
     """
+    return load_checked(source, None)
+
+
+def load_checked(source: str | Path, further: _Further | None) -> ExperimentConfig:
+    """Call :func:`load`, with ``further`` as in :func:`parse_checked`."""
     path = _find(source)
     try:
         with open(path, "rb") as file:  # the path may be /dev/zero: limit the size
@@ -79,10 +98,13 @@ def load(source: str | Path) -> ExperimentConfig:
         raise ConfigError(f"{source}: cannot be read: {error}.") from None
     raw = meanings.today(read_yaml(text, str(source)), path)
     try:
-        return parse_experiment(raw)
+        return parse_checked(raw, further)
     except ConfigError as error:
-        line = line_of(text, str(error))
-        raise ConfigError(f"{source}, line {line}: {error}") from None
+        located = Noted()
+        for each in each_of(error):
+            line = line_of(text, str(each))
+            located.add(ConfigError(f"{source}, line {line}: {each}"))
+        raise located.error() from None
 
 
 def load_run(path: Path) -> Run:
@@ -106,32 +128,81 @@ def only_run(config: ExperimentConfig, path: Path) -> Run:
             "the config of one run."
         )
     (algorithm,) = config.algorithms
-    return config.run(algorithm, algorithm.optimizer or config.optimizer)
+    return config.run(algorithm, config._optimizer_of(algorithm))
 
 
 def parse_experiment(raw: Any) -> ExperimentConfig:
     """Make a config from the content of a YAML file; errors are as in :func:`load`."""
+    return parse_checked(raw, None)
+
+
+def parse_checked(raw: Any, further: _Further | None) -> ExperimentConfig:
+    """Make a config, or raise the mistakes of all its fields together.
+
+    Args:
+        raw: the content of a YAML file.
+        further: if there are mistakes, it gets the config without those fields and
+            entries, and raises its own.
+    """
     if isinstance(raw, str | list):
         kind = "text" if isinstance(raw, str) else "a list"
         raise ConfigError(
             f"a config must be a mapping of fields, and this is {kind}: {quote(raw)}. "
             "Write `name: value`, with a colon and a space, one field per line."
         )
-    entries = raw.get("algorithms") if isinstance(raw, dict) else None
-    if isinstance(raw, dict) and "algorithms" in raw:
-        raw = raw | {"algorithms": parse_algorithms(entries)}
-    if isinstance(raw, dict) and "claims" in raw:
-        claims = raw["claims"]
-        if not isinstance(claims, list) or not all(isinstance(c, str) for c in claims):
-            raise ConfigError(f"claims: must be a list of lines, got {quote(claims)}.")
-        raw = raw | {"claims": tuple(claims)}
-    if isinstance(raw, dict):
-        raw = _without_dumped_steps(raw)
-        _refuse_arguments(raw)
-    config = parse_dataclass(ExperimentConfig, raw, "")
-    for algorithm in config.algorithms:  # a flag or a grid may yet set the rate
-        _entry_optimizers.warn_of(algorithm, config.optimizer, minds_rate=False)
-    return config
+    if not isinstance(raw, dict):
+        return parse_dataclass(ExperimentConfig, raw, "")
+    noted = Noted()
+    fields = _without_dumped_steps(raw)
+    if "algorithms" in fields:
+        fields = fields | {"algorithms": _valid_entries(fields["algorithms"], noted)}
+    config = _of_valid_fields(fields, noted)
+    if config and not noted.errors:
+        return config
+    if config and further:
+        with contextlib.suppress(Exception), noted:  # the first mistakes are certain
+            further(config)
+    raise noted.error()
+
+
+def _valid_entries(raw: Any, noted: Noted) -> tuple[AlgorithmConfig, ...]:
+    with noted:
+        return parse_algorithms(raw)
+    valid = []
+    for entry in raw if isinstance(raw, list) else ():
+        with contextlib.suppress(ConfigError):
+            valid.append(parse_algorithm(entry, "algorithms"))
+    return tuple(valid) or _STAND_INS["algorithms"]
+
+
+def _of_valid_fields(raw: dict[Any, Any], noted: Noted) -> ExperimentConfig | None:
+    """Note the mistakes in a config, and leave their fields out until it is valid."""
+    left_out: set[Any] = set()
+    while True:
+        fields = {key: value for key, value in raw.items() if key not in left_out}
+        fields |= {key: x for key, x in _STAND_INS.items() if key in left_out}
+        try:
+            return _parse_fields(fields)
+        except ConfigError as error:
+            errors = each_of(error)
+        # A rule about two fields may be broken only by the default of one of them.
+        defaulted = left_out & {field.name for field in dataclasses.fields(Conditions)}
+        for each in errors:
+            if not defaulted & {*re.findall(r"\w+", str(each))}:
+                noted.add(each)
+        named = {re.split(r"[.:\[]| = ", str(each))[0] for each in errors}
+        faulty = {key for key in (*raw, *_STAND_INS) if str(key) in named}
+        if faulty <= left_out:
+            return None
+        left_out |= faulty
+
+
+def _parse_fields(raw: dict[str, Any]) -> ExperimentConfig:
+    claims = raw.get("claims", [])
+    if not isinstance(claims, list) or not all(isinstance(c, str) for c in claims):
+        raise ConfigError(f"claims: must be a list of lines, got {quote(claims)}.")
+    _refuse_arguments(raw)
+    return parse_dataclass(ExperimentConfig, raw | {"claims": tuple(claims)}, "")
 
 
 def _refuse_arguments(raw: dict[str, Any]) -> None:

@@ -19,6 +19,7 @@ from bagua_jax.experiments.config._fields import (
     require_ranges,
     setting,
 )
+from bagua_jax.experiments.config._mistakes import together
 from bagua_jax.experiments.config._types import check_value, parse_dataclass
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -79,8 +80,8 @@ class OptimizerConfig:
     eps: float | None = setting(None, (0, MAX_FLOAT), identifies="if set")
     weight_decay: float | None = setting(None, (0, MAX_FLOAT), identifies="if set")
     arguments: Suppress[Mapping[str, Any]] = field(default_factory=dict)
-    # Of name and learning_rate, those that an entry of `algorithms` has left out.
-    _omitted = frozenset[str]()
+    # The keys that an entry of `algorithms` has written, if it lacks name or rate.
+    _written = cast(frozenset[str] | None, None)
 
     def __post_init__(self):
         limits = ranges(OptimizerConfig)
@@ -108,6 +109,12 @@ class OptimizerConfig:
         if call is None or 1 in call:
             return optimizer
         return {"learning_rate" if key == 0 else key: x for key, x in call.items()}
+
+    def _inherits(self, key: str) -> bool:
+        """Return whether an entry's optimizer takes a field from the experiment's."""
+        if self._written is None or key in self._written:
+            return False
+        return key == "learning_rate" or "name" not in self._written
 
     def given(self) -> dict[str, Any]:
         """Return all arguments that are set, except the learning rate."""
@@ -152,7 +159,8 @@ class AlgorithmConfig:
             of your own function with ``@algorithm``.
         label: Name in tables, figures and folders. By default the algorithm's name
             without its module.
-        optimizer: Replaces the optimizer of the experiment.
+        optimizer: Without a name, it changes fields of the experiment's optimizer. With
+            a name, it replaces that optimizer, and keeps only its learning rate.
         may_diverge: Whether the run ends as "diverged", rather than as a failure, if
             its loss is not finite or exceeds a million times the first one.
         arguments: Keyword arguments of the algorithm, without ``axis_name``. With
@@ -209,19 +217,21 @@ def parse_algorithms(raw: Any) -> tuple[AlgorithmConfig, ...]:
         raise ConfigError(
             f"algorithms: must be a list such as [bytegrad, qadam], got {quote(raw)}."
         )
-    return tuple(
-        _parse_algorithm(entry, f"algorithms[{i}]") for i, entry in enumerate(raw)
-    )
+    algorithms = []
+    with together() as noted:
+        for i, entry in enumerate(raw):
+            with noted:
+                algorithms.append(parse_algorithm(entry, f"algorithms[{i}]"))
+    return tuple(algorithms)
 
 
-def _parse_algorithm(raw: Any, path: str) -> AlgorithmConfig:
+def parse_algorithm(raw: Any, path: str) -> AlgorithmConfig:
     """Read a name, ``name(argument=value)``, or a mapping."""
     if isinstance(raw, dict):
         algorithm = parse_dataclass(AlgorithmConfig, raw, path + ".")
         written = OptimizerConfig._from_text(raw.get("optimizer"))
-        if algorithm.optimizer and isinstance(written, dict):
-            omitted = frozenset({"name", "learning_rate"} - written.keys())
-            vars(algorithm.optimizer)["_omitted"] = omitted
+        if isinstance(written, dict) and {"name", "learning_rate"} - written.keys():
+            vars(algorithm.optimizer)["_written"] = frozenset(written)
         return algorithm
     if not isinstance(raw, str):
         raise ConfigError(
@@ -256,4 +266,7 @@ def algorithm_to_dict(algorithm: AlgorithmConfig) -> dict[str, Any]:
 def optimizer_to_dict(optimizer: OptimizerConfig) -> dict[str, Any]:
     """Return an optimizer as a config file writes it."""
     own = {"name": optimizer.name, "learning_rate": optimizer.learning_rate}
-    return own | optimizer.given()
+    own |= optimizer.given()
+    if optimizer._written is None:
+        return own
+    return {key: own.get(key) for key in sorted(optimizer._written)}

@@ -123,6 +123,8 @@ def expand(config: ExperimentConfig, point: Mapping[str, Any]) -> ExperimentConf
         entry = entries[label]
         if keys[0] == "optimizer" and "optimizer" not in entry:
             entry = entry | {"optimizer": shared(path)}
+        elif keys[0] == "optimizer":  # a path may reach into a field that it inherits
+            entry = entry | {"optimizer": _completed(entry, raw["optimizer"])}
         elif keys[0] == "outer_optimizer" and entry.get(keys[0]) is None:
             entry = entry | _outer_optimizer(entry)
             if keys[1:] == ["name"] and point[path] != "sgd" and entry.get(keys[0]):
@@ -131,15 +133,23 @@ def expand(config: ExperimentConfig, point: Mapping[str, Any]) -> ExperimentConf
     for algorithm in config.algorithms:
         # slowmo and others are told the rate of their optimizer, and follow it.
         entry = entries[algorithm.label]
-        before = (algorithm.optimizer or config.optimizer).learning_rate
+        before = config._optimizer_of(algorithm).learning_rate
         is_set = f"algorithms.{algorithm.label}.learning_rate" in point
         if entry.get("learning_rate") == before and not is_set:
-            now = _rate_of(entry.get("optimizer") or raw["optimizer"])
+            own = _by_name("optimizer", entry.get("optimizer"))
+            now = _rate_of(own if "learning_rate" in own else raw["optimizer"])
             if now != before and _is_chained(entry):
                 entry["learning_rate"] = now
     if "algorithms" not in point:
         raw["algorithms"] = [*entries.values()]
     return configs.parse_experiment(raw)
+
+
+def _completed(entry: Mapping[str, Any], shared: Any) -> dict[str, Any]:
+    """Write out what the optimizer of an entry takes from that of the experiment."""
+    own = _by_name("optimizer", entry["optimizer"])
+    shared = _by_name("optimizer", shared)
+    return (_only_rate(shared) if "name" in own else shared) | own
 
 
 def _only_rate(optimizer: Mapping[str, Any]) -> dict[str, Any]:
@@ -196,11 +206,6 @@ def _merged(old: Any, kind: str, keys: list[str], value: Any, path: str) -> Any:
     section = read_call_text(old) if isinstance(old, str) and kind in _SECTIONS else old
     if key == "name" and kind in _SECTIONS:
         return _renamed(old, kind, value, path)
-    if section is None and kind in _OPTIMIZERS:
-        warn(
-            f"{path}: the config names no {kind}, so this is a field of plain sgd, "
-            f"which replaces the algorithm's default. Write its {kind} with a name."
-        )
     section = {} if section is None else section
     if not isinstance(section, dict):
         raise ConfigError(f"{path}: {kind} has no fields; it is {old!r}.")

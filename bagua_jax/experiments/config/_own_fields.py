@@ -10,7 +10,6 @@ import shlex
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._experiment import ExperimentConfig
 from bagua_jax.experiments.config._fields import having
@@ -45,9 +44,6 @@ def alone(algorithm: AlgorithmConfig, config: ExperimentConfig) -> ExperimentCon
 
     Raises:
         ConfigError: if a value is not valid, or the entry may not change its field.
-
-    Warns:
-        UserWarning: if a simulated clock gives its batches the time of other sizes.
     """
     own = of(algorithm)
     where = f"algorithms.{algorithm.label}"
@@ -60,13 +56,6 @@ def alone(algorithm: AlgorithmConfig, config: ExperimentConfig) -> ExperimentCon
             f"fields, an entry may change only {', '.join(ALLOWED)}. "
             + _advice(algorithm, others, config)
         )
-    has_own_batch = own.get("batch_size", config.batch_size) != config.batch_size
-    if has_own_batch and config.step_seconds is not None:
-        warn(
-            f"{where}: step_seconds is the time of a batch of any size, so its batches "
-            f"of {own['batch_size']} take as long as those of {config.batch_size}. For "
-            "a time that grows with the samples, use accumulate instead of batch_size."
-        )
     config = dataclasses.replace(config, algorithms=(_without(algorithm, own),))
     if own.get("workers") == 1:
         from bagua_jax.experiments.config import _baseline  # imports jax
@@ -76,6 +65,22 @@ def alone(algorithm: AlgorithmConfig, config: ExperimentConfig) -> ExperimentCon
         return _with(config, {k: x for k, x in own.items() if k in ALLOWED})
     except ConfigError as error:
         raise ConfigError(f"{where}: {error}") from None
+
+
+def require_timed(algorithm: AlgorithmConfig, config: ExperimentConfig) -> None:
+    """Refuse an entry whose batches a simulated clock would time like other sizes."""
+    own = of(algorithm)
+    where = f"algorithms.{algorithm.label}"
+    has_own_batch = own.get("batch_size", config.batch_size) != config.batch_size
+    if has_own_batch and config.step_seconds is not None:
+        raise NeedsOwnCommand(
+            f"{where}: step_seconds is the time of a batch of any size, so its batches "
+            f"of {own['batch_size']} would take as long as those of {config.batch_size}"
+            ". For a time that grows with the samples, use accumulate instead of "
+            "batch_size. "
+            + _advice(algorithm, {"batch_size": own["batch_size"]}, config)
+            + " That command may have its own --step-seconds."
+        )
 
 
 def shared(

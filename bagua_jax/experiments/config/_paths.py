@@ -17,14 +17,16 @@ _VARIABLE = re.compile(r"\$(?:\{(\w+)\}|(?<![^/]\$)([A-Za-z_]\w*)(?=/|$))")
 def expand(value: Any) -> Any:
     """Replace a leading ``~``, and the environment variables that are set.
 
-    Other values than text and lists of it stay as they are. So does the path of a file
-    that really has such a name.
+    Other values than text, lists and mappings stay as they are. So does the path of a
+    file that really has such a name.
 
     >>> expand(["~/a"]) == [os.path.expanduser("~/a")], expand("${NOT_SET_}/a")
     (True, '${NOT_SET_}/a')
     """
     if type(value) in (list, tuple):
         return type(value)(map(expand, value))
+    if type(value) is dict:
+        return {key: expand(x) for key, x in value.items()}
     if not isinstance(value, str) or os.path.lexists(value):
         return value
     return _expand_text(value)

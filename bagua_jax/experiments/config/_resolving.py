@@ -1,17 +1,20 @@
 """Complete an algorithm's arguments with its defaults, and check their types."""
 
 import dataclasses
+import difflib
 import inspect
 from typing import Any
 
 from bagua_jax import compressors
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Late
+from bagua_jax.error_feedback import Memory
 from bagua_jax.experiments.config import (
     AlgorithmConfig,
     Conditions,
     ConfigError,
     ExperimentConfig,
+    OptimizerConfig,
     Run,
     _formulas,
     _kinds,
@@ -29,6 +32,8 @@ from bagua_jax.experiments.config._lookup import (
     uses_optimizer,
 )
 from bagua_jax.experiments.config._methods import WaitingAlgorithm
+from bagua_jax.experiments.config._mistakes import together
+from bagua_jax.experiments.config._types import fields_of_call
 from bagua_jax.topologies import Topology
 
 
@@ -37,11 +42,6 @@ def resolve_algorithm(
 ) -> AlgorithmConfig:
     where = f"algorithms.{algorithm.label}"
     declared = entry(algorithm.name)._declared
-    if algorithm.optimizer is not None and not uses_optimizer(algorithm):
-        raise ConfigError(
-            f"{where}.optimizer: {algorithm.name} is itself an optimizer; write "
-            "learning_rate and others as its arguments."
-        )
     known = parameters(algorithm.name)
     given = algorithm.arguments
     wait = _waiting.write(algorithm._wait)
@@ -49,50 +49,86 @@ def resolve_algorithm(
         given = dict(given)
         wait = given.pop("wait")
     default = None if config.step_seconds is None else declared.wait
-    wait = _waiting.read(wait, default, f"{where}.wait")
-    for name, value in given.items():
-        if name not in known:
-            what = f"argument of {algorithm.name}"
-            raise unknown(f"{where}.{name} = {quote(value)}", name, known, what)
-    if config.local_epochs:
-        _participation.require_rounds(algorithm, entry(algorithm.name), known, given)
-        given = {**given, declared.round_steps: 1}  # a round is one recorded step
-    if config._resets_in_steps:
-        _resetting.require_rounds(algorithm, known, given, wait)
     resolved: dict[str, Any] = {}
     computed: dict[str, float] = {}
-    for name, parameter in known.items():
-        if name in given:
-            value, path = given[name], f"{where}.{name}"
-            kind = _kinds.of(parameter, value)
-            if kind == "whole formula":  # it shapes the program, so it is needed now
-                value = computed[given[name]] = _whole_number(value, config, path)
-            is_number = kind == "learning_rate" and not isinstance(value, str | dict)
-            if is_number or kind in ("", "whole formula"):
-                value = check_value(value, parameter.annotation, path)
-            resolved[name] = value
-        elif name == "seed":
-            resolved[name] = config.seed
-        elif name == "learning_rate" and name in declared.takes:
-            resolved[name] = (algorithm.optimizer or config.optimizer).learning_rate
-        elif parameter.default is inspect.Parameter.empty:
+
+    def checked(name: str, value: Any) -> Any:
+        path = f"{where}.{name}"
+        kind = _kinds.of(known[name], value)
+        if kind == "whole formula":  # it shapes the program, so it is needed now
+            computed[value] = _whole_number(value, config, path)
+            value = computed[value]
+        is_number = kind == "learning_rate" and not isinstance(value, str | dict)
+        if is_number or kind in ("", "whole formula"):
+            return check_value(value, known[name].annotation, path)
+        return fields_of_call(Memory, value) if kind == "memory" else value
+
+    with together() as noted:
+        if algorithm.optimizer is not None and not uses_optimizer(algorithm):
             raise ConfigError(
-                f"{where}.{name}: is missing, and {algorithm.name} requires it."
-                + _example(algorithm.name, name, config)
+                f"{where}.optimizer: {algorithm.name} is itself an optimizer; write "
+                "learning_rate and others as its arguments."
             )
-        elif isinstance(parameter.default, Topology):
-            continue  # it has no text, and the factory knows it
-        elif not isinstance(parameter.default, Compressor):
-            default = parameter.default
-            resolved[name] = list(default) if isinstance(default, tuple) else default
-        elif (written := parameter.default.facts.name).split("(")[
-            0
-        ] in compressors.REGISTRY:
-            resolved[name] = written
+        with noted:
+            wait = _waiting.read(wait, default, f"{where}.wait")
+        misspelled = [name for name in given if name not in known]
+        for name in misspelled:
+            what = f"argument of {algorithm.name}"
+            noted.add(
+                unknown(f"{where}.{name} = {quote(given[name])}", name, known, what)
+            )
+        if config.local_epochs:
+            _participation.require_rounds(
+                algorithm, entry(algorithm.name), known, given
+            )
+            given = {**given, declared.round_steps: 1}  # a round is one recorded step
+        if config._resets_in_steps:
+            _resetting.require_rounds(algorithm, known, given, wait)
+        for name, parameter in known.items():
+            if name in given:
+                with noted:
+                    resolved[name] = checked(name, given[name])
+            elif name == "seed":
+                resolved[name] = config.seed
+            elif name == "learning_rate" and name in declared.takes:
+                resolved[name] = _optimizer_of(algorithm, config).learning_rate
+            elif parameter.default is not inspect.Parameter.empty:
+                resolved |= _written_default(parameter)
+            elif not difflib.get_close_matches(name, map(str, misspelled), cutoff=0.8):
+                noted.add(_missing(algorithm, name, config))
     arguments = Arguments(resolved, given, computed=computed)
     if wait:
         algorithm = dataclasses.replace(WaitingAlgorithm(**vars(algorithm)), _wait=wait)
     return dataclasses.replace(algorithm, arguments=arguments)
+
+
+def _optimizer_of(
+    algorithm: AlgorithmConfig, config: ExperimentConfig | Run
+) -> OptimizerConfig:
+    return (
+        config.optimizer if isinstance(config, Run) else config._optimizer_of(algorithm)
+    )
+
+
+def _written_default(parameter: inspect.Parameter) -> dict[str, Any]:
+    """Return a default by its name, unless it has no text; the factory knows those."""
+    default = parameter.default
+    if isinstance(default, Compressor):
+        is_built_in = default.facts.name.partition("(")[0] in compressors.REGISTRY
+        return {parameter.name: default.facts.name} if is_built_in else {}
+    if isinstance(default, Topology):
+        return {}
+    return {parameter.name: list(default) if isinstance(default, tuple) else default}
+
+
+def _missing(algorithm: AlgorithmConfig, name: str, config: Conditions) -> ConfigError:
+    cure = (
+        _example(algorithm.name, name, config) or f" Add `{name}: VALUE` to its entry."
+    )
+    return ConfigError(
+        f"algorithms.{algorithm.label}.{name}: is missing, and {algorithm.name} "
+        f"requires it.{cure}"
+    )
 
 
 def _example(algorithm: str, missing: str, config: Conditions) -> str:

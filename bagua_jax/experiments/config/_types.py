@@ -10,13 +10,24 @@ from collections.abc import Sequence
 from typing import Any, Literal
 
 from bagua_jax._internal.text.yaml_numbers import decimal
+from bagua_jax.experiments.config._mistakes import together
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     quote,
     unknown,
 )
+from bagua_jax.experiments.config.strict_yaml import read_call_text
 
 type_hints = functools.cache(typing.get_type_hints)
+
+
+def fields_of_call(cls: type, raw: Any) -> Any:
+    """Read a call such as ``Memory(decay=0.9)`` as a mapping; other values stay."""
+    call = read_call_text(raw) if isinstance(raw, str) else None
+    if not call or call.pop("name").lower() != cls.__name__.lower():
+        return raw
+    positions = dict(enumerate(f.name for f in dataclasses.fields(cls)))
+    return {positions.get(key, str(key)): value for key, value in call.items()}
 
 
 def parse_dataclass(cls: type, raw: Any, path: str) -> Any:
@@ -26,6 +37,7 @@ def parse_dataclass(cls: type, raw: Any, path: str) -> Any:
     """
     where = path.rstrip(".") or "the config"
     raw = cls._from_text(raw) if hasattr(cls, "_from_text") else raw
+    raw = fields_of_call(cls, raw)
     if not isinstance(raw, dict):
         raise ConfigError(f"{where}: must be a mapping of fields, got {quote(raw)}.")
     hints = dict(type_hints(cls))
@@ -33,14 +45,17 @@ def parse_dataclass(cls: type, raw: Any, path: str) -> Any:
         own = {key: value for key, value in raw.items() if key in hints}
         raw = own | {"arguments": {k: v for k, v in raw.items() if k not in own}}
         hints["arguments"] = Any
-    for key, value in raw.items():
-        if key not in hints:
-            raise unknown(f"{path}{key} = {quote(value)}", key, hints, "field")
-    for f in dataclasses.fields(cls):
-        required = f.default is f.default_factory is dataclasses.MISSING
-        if required and f.name not in raw:
-            raise ConfigError(f"{path}{f.name}: is required and missing.")
-    values = {key: check_value(raw[key], hints[key], path + key) for key in raw}
+    values = {}
+    with together() as noted:
+        for key, value in raw.items():
+            with noted:
+                if key not in hints:
+                    raise unknown(f"{path}{key} = {quote(value)}", key, hints, "field")
+                values[key] = check_value(value, hints[key], path + key)
+        for f in dataclasses.fields(cls):
+            required = f.default is f.default_factory is dataclasses.MISSING
+            if required and f.name not in raw:
+                noted.add(ConfigError(f"{path}{f.name}: is required and missing."))
     try:
         return cls(**values)
     except ConfigError:

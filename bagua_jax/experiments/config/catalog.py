@@ -12,10 +12,15 @@ from bagua_jax.experiments.config import (
     ExperimentConfig,
     OptimizerConfig,
     Run,
+    _arguments,
     _clock_rules,
+    _formulas,
+    _kinds,
     _own_fields,
     _rounds,
+    _secrets,
     _undone,
+    optimizers,
 )
 from bagua_jax.experiments.config._building import (
     clipped,
@@ -36,6 +41,7 @@ from bagua_jax.experiments.config._lookup import (
     registered,
     uses_optimizer,
 )
+from bagua_jax.experiments.config._mistakes import Noted, together
 from bagua_jax.experiments.config._parts import (
     compressor,
     topology,
@@ -82,14 +88,59 @@ def resolve(config: ExperimentConfig) -> tuple[Run, ...]:
 
     Raises:
         ConfigError: if an algorithm, argument, compressor or topology is unknown, or a
-            value is not valid.
+            value is not valid. It names all such mistakes.
     """
+    with together() as noted:
+        runs = valid_runs(config, noted)
+    return runs
+
+
+def valid_runs(config: ExperimentConfig, noted: Noted) -> tuple[Run, ...]:
+    """Return the runs of :func:`resolve` that have no mistake, and note all others."""
     runs = []
     for algorithm in config.algorithms:
-        run = written_out(algorithm, config)
-        try_out(run)
-        runs.append(run)
+        with noted:
+            _own_fields.require_timed(algorithm, config)
+            run = written_out(algorithm, config)
+            try_out(run)
+            runs.append(run)
+            continue
+        with noted:  # the first mistake may have hidden these
+            _check_parts(algorithm, config)
     return tuple(runs)
+
+
+def check_names(algorithm: AlgorithmConfig, config: ExperimentConfig) -> None:
+    """Raise those mistakes of an entry that no field of the experiment could cure."""
+    with together() as noted:
+        own = _own_fields.of(algorithm)
+        arguments = {k: x for k, x in algorithm.arguments.items() if k not in own}
+        with noted:
+            resolve_algorithm(
+                dataclasses.replace(algorithm, arguments=arguments), config
+            )
+        _check_parts(algorithm, config)
+
+
+def _check_parts(algorithm: AlgorithmConfig, config: ExperimentConfig) -> None:
+    """Build the optimizer, the compressors and the graphs of an entry, each alone."""
+    with together() as noted, warnings.catch_warnings(action="ignore"):
+        known = parameters(algorithm.name)
+        for name, value in algorithm.arguments.items():
+            if name not in known or not isinstance(value, str | dict):
+                continue
+            path = f"algorithms.{algorithm.label}.{name}"
+            with noted:
+                match _kinds.of(known[name], value):
+                    case "compressor" if "by_speed" not in str(value):
+                        compressor(value, path)
+                    case "topology" if "workers" not in algorithm.arguments:
+                        topology(value, config.peers, path)
+        if uses_optimizer(algorithm):
+            chosen = config._optimizer_of(algorithm)
+            rate = _formulas.replace(chosen.learning_rate, lambda formula: 1.0)
+            chosen = dataclasses.replace(chosen, learning_rate=rate)
+            optimizers.build(chosen, 2**30, "optimizer")
 
 
 def written_out(algorithm: AlgorithmConfig, config: ExperimentConfig) -> Run:
@@ -106,7 +157,7 @@ def written_out(algorithm: AlgorithmConfig, config: ExperimentConfig) -> Run:
 
         steps = steps_of(config.run(algorithm, config.optimizer))
         config = dataclasses.replace(config, steps=steps, epochs=None)
-    used = algorithm.optimizer or config.optimizer
+    used = config._optimizer_of(algorithm)
     run = config.run(
         algorithm, used if uses_optimizer(algorithm) else OptimizerConfig()
     )
@@ -115,20 +166,15 @@ def written_out(algorithm: AlgorithmConfig, config: ExperimentConfig) -> Run:
 
 
 def _warn_if_too_short(run: Run) -> None:
-    """Warn if a run ends before the warm-up or the first exchange of its algorithm."""
-    needed = {"warmup_steps": (run.algorithm.arguments.get("warmup_steps") or 0) + 1}
+    """Warn if a run ends before the first exchange of its algorithm."""
     name = _rounds.argument(entry(run.algorithm.name)) or "local_steps"
-    needed[name] = run.algorithm.arguments.get(name) or 1
-    for name, least in needed.items():
-        if run.steps < least:
-            shorter = max(1, run.steps // 5)
-            warnings.warn(
-                f"algorithms.{run.label}: {name} is "
-                f"{run.algorithm.arguments[name]:,}, so {run.algorithm.name} has no "
-                f"effect in a run of {run.steps:,} steps. Use --steps {4 * least} or "
-                f"more, or {name}: {shorter} in the config.",
-                stacklevel=2,
-            )
+    least = run.algorithm.arguments.get(name) or 1
+    if run.steps < least:
+        warn(
+            f"algorithms.{run.label}: {name} is {least:,}, so {run.algorithm.name} has "
+            f"no effect in a run of {run.steps:,} steps. Use --steps {4 * least} or "
+            f"more, or {name}: {max(1, run.steps // 5)} in the config."
+        )
 
 
 def try_out(run: Run) -> None:
@@ -141,14 +187,32 @@ def try_out(run: Run) -> None:
     # Schedules also count an ancestor's steps; and only a timeline converts seconds.
     if run.resume_from or (run.seconds and not run._timeline):
         run = dataclasses.replace(run, steps=max(run.steps, 2**30))
-    if run._needs_server:
-        require_fit_for_a_server(run)
-    with averaging._for_a_server(run.label if has_server(run) else ""):
-        transform(run, axis_name="workers")
-    _check_optimizer(run)
-    _undone.refuse(run)
-    trace_step(run)
+    with together() as noted:
+        with noted:
+            _secrets.refuse(run)
+        with noted:
+            _require_optimizer_names(run)
+        if run._needs_server:
+            require_fit_for_a_server(run)
+        with averaging._for_a_server(run.label if has_server(run) else ""):
+            transform(run, axis_name="workers")
+        _check_optimizer(run)
+        _undone.refuse(run)
+        trace_step(run)
     _warn_if_too_short(run)
+
+
+def _require_optimizer_names(run: Run) -> None:
+    """Refuse an argument that looks like a change of the algorithm's own optimizer."""
+    known = parameters(run.algorithm.name)
+    for name, value in run.algorithm.arguments.items():
+        if not isinstance(value, dict) or "name" in value:
+            continue
+        if name in known and _kinds.of(known[name], value) == "optimizer":
+            raise ConfigError(
+                f"algorithms.{run.label}.{name}: has no name, so it would be plain "
+                "sgd, and not the algorithm's default. Add one, such as `name: sgd`."
+            )
 
 
 def _check_optimizer(run: Run) -> None:
@@ -161,11 +225,13 @@ def _check_optimizer(run: Run) -> None:
         names_argument = str(message).partition(":")[0] in options
         return f"algorithms.{run.label}{'.' if names_argument else ': '}{message}"
 
-    lacks_schedule = "schedule" in options and options["schedule"] is None
-    if lacks_schedule and isinstance(run.optimizer.learning_rate, str | dict):
-        warn(
+    is_unset = "schedule" in options.keys() - _arguments.of(options).given
+    has_schedule = isinstance(run.optimizer.learning_rate, str | dict)
+    if is_unset and options["schedule"] is None and has_schedule:
+        raise ConfigError(
             located("schedule: is None, although the optimizer has one. To get it, ")
-            + 'write @algorithm(..., takes=("schedule",)).'
+            + 'write @algorithm(..., takes=("schedule",)). Otherwise write '
+            "`schedule: null` in the entry."
         )
     if declared.check is None:
         return

@@ -30,6 +30,9 @@ AGAIN = (
     "folder to `replaced` next to it."
 )
 """Advice on how to fix a damaged run folder."""
+NEXT_MISTAKE = "\n  - "
+"""It begins each part of a message about several mistakes."""
+_MAX_MISTAKES = 200
 _MAX_MESSAGE_BYTES = 1_500
 _MAX_VALUE_CHARS = 200  # characters of a value in a message
 
@@ -93,6 +96,9 @@ def shorten(message: str) -> str:
     >>> len(shorten("field: got " + "x" * 10**6 + ". Use y.").encode()) < 2000
     True
     """
+    if NEXT_MISTAKE in message:
+        parts = message.split(NEXT_MISTAKE)[: 1 + _MAX_MISTAKES]
+        return NEXT_MISTAKE.join(map(shorten, parts))
     message = redaction.hide(message)
     text = message.encode(errors="backslashreplace")
     if len(text) <= _MAX_MESSAGE_BYTES:
@@ -102,8 +108,12 @@ def shorten(message: str) -> str:
     return left.decode(errors="ignore") + cut + right.decode(errors="ignore")
 
 
-def unknown(field: str, value: Any, valid: Iterable[str], what: str) -> ConfigError:
+def unknown(
+    field: str, value: Any, valid: Iterable[str], what: str, listing: str = ""
+) -> ConfigError:
     """Make the error for an unknown name, with the most similar valid ones.
+
+    It names all valid ones, or else ``listing``, a command that shows them.
 
     >>> print(unknown("where", "simulat", ["simulate", "devices"], "choice"))
     where: unknown choice 'simulat'; did you mean 'simulate'? Valid: simulate, devices.
@@ -120,10 +130,10 @@ def unknown(field: str, value: Any, valid: Iterable[str], what: str) -> ConfigEr
     if is_rate and "optimizer" in valid and "learning_rate" not in valid:
         near = ["optimizer.learning_rate"]
     hint = f"; did you mean {' or '.join(map(repr, near))}?" if near else "."
-    return ConfigError(
-        f"{field}: unknown {what} {quote(value)}{hint} "
-        f"Valid: {', '.join(valid) or 'none'}."
+    rest = (
+        f"`{listing}` shows all" if listing else f"Valid: {', '.join(valid) or 'none'}"
     )
+    return ConfigError(f"{field}: unknown {what} {quote(value)}{hint} {rest}.")
 
 
 def describe_exception(error: BaseException) -> str:

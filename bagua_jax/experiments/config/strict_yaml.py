@@ -42,10 +42,18 @@ _PARENTHESES = functools.reduce(  # balanced, and up to five deep
     lambda inner, _: rf"\((?:[^()#]++|{inner})*+\)", range(4), r"\([^()#]*+\)"
 )
 _WHOLE_CALL = re.compile(rf"[\w.:]++{_PARENTHESES}(?=\s*[,\]}}]|\s+#)")
+_ODD_SPACE = re.compile(  # or a quoted text, which keeps it
+    r"""(?<!\w)("[^"\n]*"|'[^'\n]*')"""
+    r"|([\xa0\u2000-\u200a\u202f\u205f\u3000])|[\u200b\u2060]"
+)
 
 
 class _Loader(yaml.SafeLoader):
     """Reads 1e3 as a number, 010 and 1:30 as text, and None as null."""
+
+    def __init__(self, text: str):
+        # Text from a web page may have spaces that YAML takes for letters.
+        super().__init__(_ODD_SPACE.sub(lambda x: x[1] or " " * bool(x[2]), text))
 
     def scan_plain(self) -> yaml.ScalarToken:
         """Inside ``{...}`` and ``[...]``, do not end a call at its commas."""
@@ -219,6 +227,8 @@ def line_of(text: str, message: str) -> int:
             found = [(key, value) for key, value in node.value if key.value == part]
         elif isinstance(node, yaml.SequenceNode) and part.isdecimal():
             found = [(value, value) for value in node.value[int(part) :]]
+        elif isinstance(node, yaml.SequenceNode):
+            found = [(entry, entry) for entry in node.value if _is_called(entry, part)]
         else:
             break
         if not found:
@@ -226,6 +236,14 @@ def line_of(text: str, message: str) -> int:
         key, node = found[0]
         line = key.start_mark.line
     return line + 1
+
+
+def _is_called(entry: yaml.Node, label: str) -> bool:
+    """Return whether an entry of a list has this name or label."""
+    if isinstance(entry, yaml.MappingNode):
+        fields = {key.value: value.value for key, value in entry.value}
+        return fields.get("label", fields.get("name")) == label
+    return entry.value == label
 
 
 # --- calls: name(value, key=value) ---
@@ -286,5 +304,5 @@ def read_call_text(text: str) -> dict[Any, Any] | None:
         key, equals, value = part.partition("=")
         if not equals or "(" in key:
             key, value = position, part
-        call[key.strip() if isinstance(key, str) else key] = read_yaml(value)
+        call[key.strip() if isinstance(key, str) else key] = read_yaml(value.strip())
     return call

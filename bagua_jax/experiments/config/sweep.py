@@ -19,7 +19,6 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, _full_paths
 from bagua_jax.experiments.config._overrides import (
@@ -147,15 +146,22 @@ def grid_of(config: ExperimentConfig, flags: Iterable[str] = ()) -> dict[str, An
     Raises:
         ConfigError: if one of them is not a mapping from fields to values.
     """
-    grid = _by_path(config.sweep or {}) | parse_grid(flags)
-    if "participation" in grid:
-        cohorts = [*map(repr, values(grid["participation"], "participation"))]
-        has_shares = any(cohort.startswith("0.") for cohort in cohorts)
-        if has_shares and "1" in cohorts and "1.0" not in cohorts:
-            warn(
-                "participation: 1 is one client. For all clients, write the share 1.0."
+    return _by_path(config.sweep or {}) | parse_grid(flags)
+
+
+def require_plain_cohorts(grid: Mapping[str, Any]) -> None:
+    """Refuse a ``participation`` of 1, which is one client, next to shares."""
+    listed = values(grid.get("participation"), "participation")
+    cohorts = [str(x).replace(" ", "") for x in listed]
+    for start, end in ("", ""), ("sampled(", ")"), ("cyclic(", ")"):
+        share = re.compile(rf"{re.escape(start)}(0?\.\d+|[\d.]+e-\d+|[\d.]+%)\)?")
+        is_doubtful = f"{start}1{end}" in cohorts and f"{start}1.0{end}" not in cohorts
+        if is_doubtful and any(map(share.fullmatch, cohorts)):
+            one = "write numbers of clients only" if start else "write sampled(1)"
+            raise ConfigError(
+                "participation: 1 is one client, but other values are shares. For all "
+                f"clients, write 1.0. For one client, {one}."
             )
-    return grid
 
 
 def for_algorithm(
@@ -182,7 +188,6 @@ def for_algorithm(
     found = fields_of(algorithm.label, grid, (a.label for a in config.algorithms))
     uses_optimizer = catalog.uses_optimizer(algorithm)
     has_rate = uses_optimizer or "learning_rate" in catalog.parameters(algorithm.name)
-    is_shared = uses_optimizer and algorithm.optimizer is None
     own = {}
     for path, written in found.items():
         if path.partition(".")[0] != "optimizer":
@@ -191,11 +196,16 @@ def for_algorithm(
         target = at + (path if uses_optimizer else path.removeprefix("optimizer."))
         if target in found:
             continue
-        if is_shared:
+        key = path.partition(".")[2].partition(".")[0]
+        if uses_optimizer and _is_inherited(algorithm, key):
             own[path] = written
         elif has_rate and f"{path}.".startswith("optimizer.learning_rate."):
             own[target] = written
     return own
+
+
+def _is_inherited(algorithm: AlgorithmConfig, key: str) -> bool:
+    return algorithm.optimizer is None or algorithm.optimizer._inherits(key)
 
 
 def fields_of(label: str, grid: Mapping[str, Any], labels: Iterable[str]) -> dict:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
-from bagua_jax._internal.system import extras, local_folders
+from bagua_jax._internal.system import extras, local_folders, redaction
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run, _keywords
 from bagua_jax.experiments.config.messages import RunError, unknown
@@ -260,7 +260,7 @@ def read_as(run: Run, folder: Path) -> Finished | None:
     if run.seconds and not run._timeline:  # its config does not state the steps
         run = run.stored_in(run.folder, run.key)
         vars(run).update(steps=summary["steps"])
-    settings = run.identity
+    settings = redaction.without_passwords(run.identity)
     if flags := summary.get("async"):
         settings = settings | {"where": "async", "async": flags}
         if flags["exchange"] == "pairs":  # pairs use no algorithm

@@ -34,6 +34,7 @@ from typing import Any
 
 from bagua_jax import processes
 from bagua_jax._internal import warning
+from bagua_jax._internal.system import redaction
 from bagua_jax.experiments.config import Run, names
 from bagua_jax.experiments.config.messages import ConfigError, describe_exception
 from bagua_jax.experiments.runs import _delivery, _undefined
@@ -119,7 +120,7 @@ def _wandb_session(run: Run, name: str, options: Mapping[str, str]) -> Iterator[
         project=run.experiment,
         name=run.folder.name,
         dir=run.folder,
-        config=run.identity,
+        config=redaction.without_passwords(run.identity),
         mode=mode,  # type: ignore[arg-type]
         settings=wandb.Settings(silent=True, console="off"),
         **options,
@@ -167,7 +168,7 @@ def mlflow(run: Run) -> Iterator[Log]:
     }
     params = [
         Param(f"{key}.{name}" if name else key, str(setting)[:500])
-        for key, value in run.identity.items()
+        for key, value in redaction.without_passwords(run.identity).items()
         for name, setting in (value if isinstance(value, dict) else {"": value}).items()
     ]
     if not stored.data.params:

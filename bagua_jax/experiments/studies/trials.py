@@ -117,7 +117,7 @@ class Trials:
         (algorithm,) = config.algorithms
         # Name the result after the arguments in the config, without defaults. The name
         # then stays the same if a later version of the algorithm has more arguments.
-        written = config.run(algorithm, algorithm.optimizer or config.optimizer)
+        written = config.run(algorithm, config._optimizer_of(algorithm))
         start = self._start_config(config.seed)
         origin = start.run(start.algorithms[0], start.optimizer).key
         name = f"{written.folder.name} from {origin}: {what}"

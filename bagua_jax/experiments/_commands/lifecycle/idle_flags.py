@@ -56,7 +56,7 @@ def _own_optimizers(command: Any, flags: Iterable[str]) -> _Rules:
             own = [
                 algorithm.label
                 for algorithm in config.algorithms
-                if algorithm.optimizer or _has_own(algorithm, flag)
+                if _has_own(algorithm, flag)
             ]
             if own and flag.replace("-", "_") not in (swept or ()):
                 yield flag, f"on the own optimizer or rate of {', '.join(own)}"
@@ -78,12 +78,14 @@ def _fields_of_entries(command: Any, flags: Iterable[str]) -> _Rules:
 
 
 def _has_own(algorithm: Any, flag: str) -> bool:
-    """Return whether an algorithm's arguments replace a flag of the optimizer."""
+    """Return whether an entry replaces a flag of the optimizer."""
+    name = flag.removeprefix("optimizer.").replace("-", "_")
+    if algorithm.optimizer and not algorithm.optimizer._inherits(name):
+        return True
     if "learning_rate" not in algorithm.arguments:
         return False
     from bagua_jax.experiments.config import _unreached, catalog  # imports jax
 
-    name = flag.removeprefix("optimizer.").replace("-", "_")
     if name in _unreached.FIELDS and name not in algorithm.arguments:
         return False  # the run warns, as it does for the config's value
     # A user's module is imported only after the devices are made.

@@ -25,7 +25,7 @@ from bagua_jax.experiments._commands.shared import base, task_flags
 from bagua_jax.experiments._commands.shared.fields import (
     completed,
     defaults,
-    warn_of_entry_optimizers,
+    further_mistakes,
 )
 from bagua_jax.experiments._commands.sweep import SweepCommand
 from bagua_jax.experiments.config import (
@@ -37,7 +37,7 @@ from bagua_jax.experiments.config import (
     catalog,
     sweep,
 )
-from bagua_jax.experiments.config._files import dump_to_run
+from bagua_jax.experiments.config._files import dump_to_run, load_checked, parse_checked
 from bagua_jax.experiments.config._methods import optimizer_to_dict
 from bagua_jax.experiments.config.messages import ConfigError, RunError, quote
 from bagua_jax.experiments.runs import finished
@@ -106,7 +106,6 @@ def run(
         ):
             command = _command_of(config, fields, figures, draws)
         command = dataclasses.replace(command, overwrite=overwrite, reuse=reuse)
-        warn_of_entry_optimizers(command)
         _prepare_jax(command)
         with base.in_its_precision(command):
             if any(name.partition(".")[0] == "optimizer" for name in fields):
@@ -153,9 +152,10 @@ def _command_of(
     paths = {*fields, *(f"optimizer.{key}" for key in changed)}
     before = defaults(name, config, paths)
     before = dataclasses.replace(before, optimizer=optimizer)
-    config = configs.parse_experiment(configs.read_yaml(dump_to_run(before)) | fields)
+    raw = configs.read_yaml(dump_to_run(before)) | fields
+    config = parse_checked(raw, None if grid else further_mistakes)
     config = dataclasses.replace(config, optimizer=optimizer)
-    if "algorithms" not in fields:  # the dump has filled in their optimizers
+    if "algorithms" not in fields:
         config = dataclasses.replace(config, algorithms=before.algorithms)
     config = completed(name, before, config, paths, task_arguments)
 
@@ -179,7 +179,8 @@ def _warn_of_an_unused_optimizer(config: ExperimentConfig) -> None:
             *algorithm.arguments
         }
         is_used = catalog.uses_optimizer(algorithm) or "learning_rate" in takes
-        if (is_used and not algorithm.optimizer) or _unreached.of(algorithm, config):
+        inherits = not algorithm.optimizer or algorithm.optimizer._written is not None
+        if (is_used and inherits) or _unreached.of(algorithm, config):
             return
     labels = ", ".join(algorithm.label for algorithm in config.algorithms)
     warn(
@@ -202,14 +203,15 @@ def _read_config(source: object, fields: Mapping[str, object]) -> ExperimentConf
     if isinstance(source, ExperimentConfig):
         return source
     if isinstance(source, str):
-        return configs.load(source)
+        return load_checked(source, further_mistakes)
     if not isinstance(source, dict):
         raise ConfigError(
             "experiments.run: config must be a name, a path or a dict; got "
             f"{quote(source)}."
         )
     missing = {k: fields[k] for k in fields.keys() & {"task", "algorithms"}}
-    return configs.parse_experiment({"experiment": "experiment"} | missing | source)
+    raw = {"experiment": "experiment"} | missing | source
+    return parse_checked(raw, further_mistakes)
 
 
 def _pop_section(fields: dict[str, Any], section: str) -> dict[str, Any]:

@@ -9,14 +9,15 @@ from tyro.conf import Suppress
 from bagua_jax._internal.system import local_folders
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments._commands.shared import task_flags
-from bagua_jax.experiments._commands.shared.base import OnConfig, complain
+from bagua_jax.experiments._commands.shared.base import complain
 from bagua_jax.experiments.config import (
     ExperimentConfig,
-    _entry_optimizers,
     _paths,
+    _secrets,
     claims,
 )
 from bagua_jax.experiments.config._experiment import LENGTHS, lengths
+from bagua_jax.experiments.config._mistakes import together
 from bagua_jax.experiments.config._overrides import is_schedule
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.config.sweep import grid_of
@@ -34,6 +35,20 @@ class _InRealTime(ExperimentConfig):
 def as_flags(command: str, config: ExperimentConfig) -> ExperimentConfig:
     """Hide the field ``seconds`` from `async`, which has a flag of that name."""
     return _InRealTime(**vars(config)) if command == "async" else config
+
+
+def further_mistakes(config: ExperimentConfig) -> None:
+    """Raise the mistakes in the task and the entries of a config that has others."""
+    from bagua_jax.experiments import tasks  # these import jax
+    from bagua_jax.experiments.config import catalog
+
+    with together() as noted:
+        with noted:
+            _secrets.refuse(config)
+            tasks._find(config.task)
+        for algorithm in () if config.sweep else config.algorithms:
+            with noted:  # a grid could have given it the arguments that it lacks
+                catalog.check_names(algorithm, config)
 
 
 def defaults(
@@ -90,18 +105,6 @@ def completed(
             path = _paths.expand(getattr(config, name) or "")
             local_folders.require_local(path, name, ConfigError)
     return _fixed_in_sweep(paths, config) if command in _WITH_GRIDS else config
-
-
-def warn_of_entry_optimizers(command: OnConfig) -> None:
-    """Warn of entries whose optimizer has lost the experiment's rate or settings."""
-    config = command.experiment
-    flags = getattr(command, "grid", None)
-    grid = {} if flags is None else grid_of(config, flags)
-    for algorithm in config.algorithms:
-        rate = "optimizer.learning_rate"
-        paths = {path.removeprefix(f"algorithms.{algorithm.label}.") for path in grid}
-        is_swept = any(f"{path}.".startswith(f"{rate}.") for path in paths)
-        _entry_optimizers.warn_of(algorithm, config.optimizer, minds_rate=not is_swept)
 
 
 def _in_unit_of(paths: Set[str], config: ExperimentConfig) -> ExperimentConfig:

@@ -7,18 +7,33 @@ and the ordinary loop reads cohorts and times from it.
 import copy
 
 from bagua_jax.experiments.config import ConfigError, ExperimentConfig, Run, catalog
+from bagua_jax.experiments.config._mistakes import Noted, together
 
 
 def resolve(config: ExperimentConfig) -> tuple[Run, ...]:
     """Make the checked runs of a config, as ``catalog.resolve`` does, and time them."""
-    runs = tuple(map(timed, catalog.resolve(config)))
-    for run in (run for run in runs if run.seconds):
-        try:
-            catalog.try_out(run)  # its schedules and warm-ups must fit the steps
-        except ConfigError as error:
-            whose = f"These are the steps of {run.label} in {run.seconds:g} seconds."
-            raise ConfigError(f"{error} {whose}") from error
+    with together() as noted:
+        runs = valid_runs(config, noted)
     return runs
+
+
+def valid_runs(config: ExperimentConfig, noted: Noted) -> tuple[Run, ...]:
+    """Return the runs of :func:`resolve` that have no mistake, and note all others."""
+    runs = []
+    for run in catalog.valid_runs(config, noted):
+        with noted:
+            runs.append(_tried_in_seconds(timed(run)))
+    return tuple(runs)
+
+
+def _tried_in_seconds(run: Run) -> Run:
+    try:
+        if run.seconds:
+            catalog.try_out(run)  # its schedules and warm-ups must fit the steps
+    except ConfigError as error:
+        whose = f"These are the steps of {run.label} in {run.seconds:g} seconds."
+        raise ConfigError(f"{error} {whose}") from error
+    return run
 
 
 def timed(run: Run) -> Run:

@@ -55,9 +55,9 @@ def checked_round(
     """Check a run with a server; return its round, if it has ``local_epochs``."""
     run = source.run
     functions = None
+    if unfit := grid.once("optimizer", lambda: _unfit_optimizer(run, task)):
+        raise ConfigError(unfit)
     if run._is_by_rounds:
-        if unfit := grid.once("optimizer", lambda: _unfit_optimizer(run, task)):
-            raise ConfigError(unfit)
         functions = grid.once("round", lambda: Round(roles, task))
     is_weighted = source.needs.reads & {"weight", "size"}
     if run._is_by_size and not (is_weighted or (functions and functions.is_adapted)):
@@ -110,41 +110,18 @@ def require_no_server_needed(run: Run, task: Task) -> None:
             )
 
 
-def doubts(run: Run, task: Task) -> list[str]:
-    """Return warnings for settings that released versions accepted."""
+def doubts(run: Run) -> list[str]:
+    """Return a warning if a run computes steps that its server never receives."""
     if run._is_by_rounds or not _server.has_server(run):
         return []
-    found = _unfit_optimizer(run, task), _unfinished_round(run), _stale_evaluation(run)
-    return [sentence for sentence in found if sentence]
-
-
-def _unfinished_round(run: Run) -> str:
     period = _building.period(run)
     if not (rest := run.steps % period):
-        return ""
-    return (
+        return []
+    return [
         f"steps: {run.label} ends inside a round of {period:,} steps. The server's "
-        f"model is evaluated, so the result drops the last {rest:,}. Add "
+        f"model is evaluated, so the last {rest:,} only cost time. Add "
         f"{period - rest:,} to steps, or give the length as rounds."
-    )
-
-
-def _stale_evaluation(run: Run) -> str:
-    """Warn of ``participation: 1.0``, which had no server before version 0.8."""
-    period = _building.period(run)
-    interval = run._in_steps(run.eval_every)
-    if (
-        run._needs_server
-        or run.seconds
-        or interval >= run.steps
-        or not interval % period
-    ):
-        return ""
-    return (
-        f"eval_every: {run.label} is evaluated inside a round of {period:,} steps, "
-        "where the server still has the last round's model. Use a multiple of "
-        f"{period:,}, or remove participation for the workers' mean, as in version 0.7."
-    )
+    ]
 
 
 def require_same_rounds(ancestor: Run, run: Run, folder: Path) -> None:
@@ -226,7 +203,8 @@ def _unfit_optimizer(run: Run, task: Task) -> str:
             "averages nor tests. Use sgd or adam."
         )
     rate = _building.evaluate(run)[0].optimizer.learning_rate
-    if isinstance(rate, str | dict) and not has(is_schedule):
+    lags = run.is_sampled or run._is_by_rounds or run._resets_optimizer
+    if lags and isinstance(rate, str | dict) and not has(is_schedule):
         return (
             f"{where} has no separate counter for its schedule, which would follow a "
             "client's own steps. Use a constant rate, or sgd or adam."

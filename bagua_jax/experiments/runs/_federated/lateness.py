@@ -6,7 +6,6 @@ import jax
 
 from bagua_jax._internal import extra_args, jaxprs, remainders
 from bagua_jax._internal.jaxprs import offsets
-from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds import fusion
 from bagua_jax.experiments.config import ConfigError, _building, names
 from bagua_jax.experiments.runs._federated import fields, moved
@@ -105,9 +104,9 @@ def _of_own_method(roles: Roles, task: Task, needs: Needs) -> str:
             "a late client's second gradient would be taken at another point."
         )
     if (keeps_model or sent - {0, 1}) and "model" not in needs.reads:
-        warn(
-            f"algorithms.{run.label}.wait: the clients of {run.algorithm.name} use "
-            "their model itself, and not only its change. A late client's step gets "
-            "the newest model plus that change; client.model(y) is its true model."
+        return (
+            f"the clients of {run.algorithm.name} use their model itself, and not only "
+            "its change. A late client's step gets the newest model plus that change. "
+            "Take the argument client, and read the true model as client.model(y)."
         )
     return ""

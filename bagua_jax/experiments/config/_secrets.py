@@ -1,0 +1,28 @@
+"""Refuse a password in a config, which would be stored and shared with its runs."""
+
+import dataclasses
+
+from bagua_jax._internal.system import redaction
+from bagua_jax.experiments.config._conditions import Conditions
+from bagua_jax.experiments.config._experiment import ExperimentConfig, Run
+from bagua_jax.experiments.config._mistakes import together
+from bagua_jax.experiments.config.messages import ConfigError
+
+
+def refuse(config: ExperimentConfig | Run) -> None:
+    """Raise ``ConfigError`` for each field that has a password or a token."""
+    written = {x.name: getattr(config, x.name) for x in dataclasses.fields(Conditions)}
+    for algorithm in config.algorithms:
+        for name, value in algorithm.arguments.items():
+            written[f"algorithms.{algorithm.label}.{name}"] = f"{name}={value}"
+    with together() as noted:
+        for path, value in written.items():
+            if isinstance(value, str) and redaction.has_password(value):
+                noted.add(
+                    ConfigError(
+                        f"{path}: has a password or a token, which the run's files and "
+                        "reports would show. Put it into an environment variable, and "
+                        "write ${NAME} in its place. In a shell, put that in single "
+                        "quotes."
+                    )
+                )

@@ -1,0 +1,147 @@
+"""A config's mistakes come in one message, before anything is trained or written."""
+
+import pickle
+import re
+
+import pytest
+
+from bagua_jax import experiments
+from bagua_jax._internal.system import redaction
+from bagua_jax.entries import REGISTRY, algorithm
+from bagua_jax.experiments import config
+from bagua_jax.experiments.config import ConfigError, catalog
+
+pytestmark = pytest.mark.quick
+
+BASE = {"experiment": "e", "task": "quadratic", "algorithms": ["bytegrad"]}
+ENTRIES = [
+    "marina",
+    {"name": "diloco", "compressor": "topq(0.1)"},
+    {"name": "local_sgd", "local_step": 4},
+    "bytegard",
+    "gradient_allreduce",
+]
+OF_ENTRIES = [
+    "marina.compressor: is missing",
+    "marina.probability: is missing",
+    "diloco.local_steps: is missing",
+    "did you mean 'topk'",
+    "did you mean 'local_steps'",
+    "did you mean 'bytegrad'",
+]
+
+
+def refused(lab, command, *flags, **fields) -> str:
+    path = lab.config(output=str(lab.root / "runs"), where="simulate", **fields)
+    status, _, err = lab.main(command, path, *flags)
+    assert status == 2 and not (lab.root / "runs").exists()
+    return err
+
+
+@pytest.mark.parametrize("flags", [(), ("--check",)])
+def test_all_entries_the_optimizer_and_the_task_are_named(lab, flags):
+    fields = {"algorithms": ENTRIES, "optimizer": "adamm", "task": "digitz"}
+    err = refused(lab, "run", *flags, **fields)
+    words = [*OF_ENTRIES, "did you mean 'adam", "did you mean 'digits'"]
+    assert "8 mistakes" in err and all(x in err for x in words), err
+
+
+def test_wrong_fields_have_their_lines_and_hide_no_entry(lab):
+    fields = {"stpes": 5, "batch_size": 0, "seed": "x", "on_nan": "go", "per_node": 3}
+    err = refused(lab, "run", algorithms=[*ENTRIES, 7], **fields)
+    assert "12 mistakes" in err and all(x in err for x in OF_ENTRIES), err
+    lines = (lab.root / "config.yaml").read_text().splitlines()
+    for name in fields:
+        (line,) = re.findall(rf"line (\d+): {name}\b", err)
+        assert lines[int(line) - 1].startswith(name)
+
+
+def test_the_default_of_a_wrong_field_causes_no_further_mistake():
+    with pytest.raises(ConfigError, match=r"^workers: must be a whole number"):
+        config.parse_experiment(BASE | {"workers": "nine", "per_node": 3})
+
+
+def test_a_sweep_names_all_entries_and_values(lab):
+    grid = "participation=0.5,1", "algorithms.dgc.ratio=0.5"
+    err = refused(lab, "sweep", "--grid", *grid, algorithms=["marina", "diloco", "dgc"])
+    for words in "1 is one client", "marina.probability", "diloco.local_steps":
+        assert words in err
+
+
+def test_what_only_the_task_shows_comes_in_the_same_message(lab):
+    fields = {"participation": 2, "optimizer": "schedule_free_sgd(0.1)"}
+    err = refused(
+        lab, "run", algorithms=["local_sgd(local_steps=2)", "diloco"], **fields
+    )
+    assert "keeps a second model" in err and "diloco.local_steps: is missing" in err
+
+
+def test_python_gets_the_same_message_and_no_limit_cuts_a_mistake(lab):
+    entries = [{"name": "marina", "label": f"m{i}"} for i in range(30)]
+    with pytest.raises(ConfigError, match="61 mistakes") as caught:
+        experiments.run(BASE | {"algorithms": entries, "steps": 0})
+    assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
+    assert refused(lab, "run", algorithms=entries).count("is missing") == 60
+
+
+def test_a_schedule_that_a_method_would_not_get_is_refused(monkeypatch):
+    def scheduled(*, axis_name, schedule=None):
+        return catalog.entry("gradient_allreduce").factory(axis_name=axis_name)
+
+    before = dict(REGISTRY)
+    algorithm("gradient")(scheduled)
+    (key,) = REGISTRY.keys() - before.keys()
+    monkeypatch.setitem(REGISTRY, "scheduled", REGISTRY.pop(key))
+    fields = BASE | {"optimizer": "sgd(cosine(0.1))"}
+    with pytest.raises(ConfigError, match=r"takes=.*`schedule: null`"):
+        catalog.resolve(config.parse_experiment(fields | {"algorithms": ["scheduled"]}))
+    stated = {"name": "scheduled", "schedule": None}
+    catalog.resolve(config.parse_experiment(fields | {"algorithms": [stated]}))
+
+
+def test_a_no_break_space_is_a_space_outside_of_quotes():
+    text = "a: 1\nb:\n  - f(1, c=2)\n  - {d: e}\n"
+    for space in "\xa0", "\u202f", "\u200b ":
+        assert config.read_yaml(text.replace(" ", space)) == config.read_yaml(text)
+    assert config.read_yaml("path:\xa0'a\xa0b'") == {"path": "a\xa0b"}
+
+
+# --- passwords ---
+
+SECRETS = [
+    'source="postgresql://ada:SECRET@db.invalid/flowers"',
+    "password=SECRET",
+    'db_password="SECRET"',
+    'dsn="host=db.invalid password=SECRET"',
+    'login={"password": "SECRET"}',
+    "login={password: SECRET}",
+    "token=SECRET",
+    "api_key=SECRET",
+    'url="https://db.invalid/a?page=2&access_token=SECRET"',
+]
+
+
+@pytest.mark.parametrize("argument", SECRETS)
+def test_a_password_is_refused_before_the_task_gets_it(lab, argument):
+    task = f"absent:task({argument})"
+    written = task.replace("SECRET", "made-up-word")
+    err = refused(lab, "run", task=written)
+    assert "${NAME}" in err and "made-up" not in err and "absent" not in err
+    assert "made-up" not in redaction.without_passwords({"task": written})["task"]
+    assert not redaction.has_password(task.replace("SECRET", "${A_VARIABLE}"))
+
+
+@pytest.mark.parametrize(
+    "argument",
+    [
+        'pad_token="<|endoftext|>"',
+        "tokenizer=openai-community/gpt2",
+        "password=None",
+        "password_file=secrets/db.txt",
+        "sort_key=created_at",
+        'url="postgresql://ada@db.invalid:5432/a?key=id"',
+        'path="abfss://container@account.invalid/a"',
+    ],
+)
+def test_similar_arguments_are_no_passwords(argument):
+    assert not redaction.has_password(f"mine:task({argument})")

@@ -14,13 +14,13 @@ LINES = {  # a command line: the flags in it that have no effect
     "launch --elastic 2:4 -n 2 --backoff 3 -- python x.py --leave-within": "-n",
     "launch --elastic 2:4 -n 4 --give-up-after 2 -- python x.py -n 2": "",
     f"{JOIN} --restarts 2 --stuck_after 9 -- python x.py": "--stuck_after",
-    "async demo --exchange islands --interval 1 --track wandb": "--track --interval",
+    "async demo --exchange islands --track wandb": "--track",
     "async demo --worker 0 --replay --restarts 2 --timeout 90": "--replay --restarts",
     "async demo --timeout 9 --restarts 0 --backoff 2": "--backoff --timeout",
     "sweep demo --grid seed=0,1 -n 4 --draws 3": "-n --draws",
     "sweep demo --grid clip_before=log(1,9) --launcher slurm -n 4 --draws 3": "",
     "wire demo --workers 4 --eval-every 5 --output x": "--eval-every --output",
-    "plan demo --cluster 1x8:h100 --workers 4 --ports 2": "--workers --ports",
+    "plan demo --cluster 1x8:h100 --ports 2": "--ports",
     "tune demo --seeds 2 --measure --gradient-seconds 1": "--seeds --gradient-seconds",
     "tune demo --measure --compute 1": "--compute",
     "compare runs --compute 1": "--compute",
@@ -41,6 +41,20 @@ LINES = {  # a command line: the flags in it that have no effect
 def test_flags_without_an_effect_are_named(line):
     found = idle_flags.describe(line.split(), cli.parse(line.split()))
     assert [sentence.split()[0] for sentence in found] == LINES[line].split()
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "async demo --exchange islands --interval 1",
+        "plan demo --cluster 1x8:h100 --workers 4",
+        "run demo --algorithms qadam(learning_rate=1) --optimizer.learning-rate 2",
+        "run demo --algorithms bytegrad(batch_size=4) --batch-size 8",
+    ],
+)
+def test_a_flag_whose_value_the_results_would_lack_is_refused(line, capsys):
+    assert cli.main(line.split()) == 2
+    assert f"bagua-jax: {line.split()[-2]} has no effect" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

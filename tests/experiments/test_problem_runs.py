@@ -115,7 +115,7 @@ def test_what_contradicts_the_problem_is_said(lab):
     for fields in {"workers": 2}, {"sharding": "iid"}:
         with pytest.raises(ConfigError, match="Write workers: 4, sharding: natural"):
             train(lab, problem, **fields)
-    with pytest.raises(UserWarning, match="config's 5 has no effect"):
+    with pytest.raises(ConfigError, match="is 5 in the config, but 2"):
         experiments.run({"task": problem, "batch_size": 5, "output": lab.root})
     weight = 2
     with pytest.raises(Exception, match="loss has changed"):

@@ -1,18 +1,28 @@
 """Name the flags of a command line that have no effect.
 
-They cause a warning and not an error, because released versions accepted them.
+A flag is refused if the command's numbers would be taken for those of its value. Others
+cause a warning, because hosts and commands may share one line of flags.
 """
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from bagua_jax.experiments.config import _own_fields
+from bagua_jax.experiments.config import ConfigError, _own_fields
+from bagua_jax.experiments.config._mistakes import together
 
 _Rules = Iterator[tuple[str, str]]
 """Flags without their dashes, separated by spaces, and why they have no effect."""
 
+
+class _Misleading(str):
+    """The reason and the cure for a flag that is refused."""
+
+
 _RESTARTS = "restarts give-up-after backoff stuck-after start-within"
+_ON_A_CLUSTER = _Misleading(
+    "with a cluster, which has a worker on each device. Change the cluster instead"
+)
 _TRAINING = (
     "where overlap sharding eval-every checkpoint-every check-replicas-every "
     "keep-checkpoints track resume-from start-from background heartbeat-seconds "
@@ -26,17 +36,31 @@ def describe(argv: Sequence[str], command: Any) -> list[str]:
     Args:
         argv: the name of a subcommand, and its arguments.
         command: the parsed flags.
+
+    Raises:
+        ConfigError: if the results would be taken for those of such a flag.
     """
     left = given(argv)
     rules = _RULES.get(argv[0].replace("_", "-"))
     found = [*(rules(command) if rules else ()), *_own_optimizers(command, left)]
     found += _fields_of_entries(command, left)
-    return [
-        f"{left.pop(flag)} has no effect {why}."
-        for flags, why in found
-        for flag in flags.split()
-        if flag in left
-    ]
+    sentences = []
+    with together() as noted:
+        for flags, why in found:
+            for flag in filter(left.__contains__, flags.split()):
+                sentence = f"{left.pop(flag)} has no effect {why}."
+                if isinstance(why, _Misleading):
+                    noted.add(ConfigError(sentence))
+                sentences.append(sentence)
+    return sentences
+
+
+def _on_entries(why: str, own: Sequence[str], config: Any) -> str:
+    """Complete the reason for a flag that some entries replace; refuse it if all do."""
+    why = f"{why} of {', '.join(own)}"
+    if len(own) < len(config.algorithms):
+        return why
+    return _Misleading(f"{why}. Write its value in the entry, or remove it")
 
 
 def given(argv: Sequence[str]) -> dict[str, str]:
@@ -59,7 +83,7 @@ def _own_optimizers(command: Any, flags: Iterable[str]) -> _Rules:
                 if _has_own(algorithm, flag)
             ]
             if own and flag.replace("-", "_") not in (swept or ()):
-                yield flag, f"on the own optimizer or rate of {', '.join(own)}"
+                yield flag, _on_entries("on the own optimizer or rate", own, config)
 
 
 def _fields_of_entries(command: Any, flags: Iterable[str]) -> _Rules:
@@ -74,7 +98,7 @@ def _fields_of_entries(command: Any, flags: Iterable[str]) -> _Rules:
                 if _own_fields.without_imports(algorithm).get(name, value) != value
             ]
             if own:
-                yield flag, f"on the own {name} of {', '.join(own)}"
+                yield flag, _on_entries(f"on the own {name}", own, config)
 
 
 def _has_own(algorithm: Any, flag: str) -> bool:
@@ -118,7 +142,7 @@ def _async(command: Any) -> _Rules:
     elif not command.policy.restarts:
         yield "give-up-after backoff", "with --restarts 0"
     if command.exchange == "islands":
-        yield "interval", "on islands; set local_steps of the algorithm"
+        yield "interval", _Misleading("on islands; set local_steps of the algorithm")
     if command.exchange == "pairs" and len(command.experiment.algorithms) > 1:
         yield "algorithms", "on pairs, which make one run and average their models"
     if command.exchange == "rounds" and command.timeout < 60:
@@ -143,12 +167,12 @@ def _wire(command: Any) -> _Rules:
     yield _TRAINING, "on a step that is only compiled"
     yield "output", "here; --json names the file to write"
     if command.target != "cpu":
-        yield "workers per-node", "with a cluster, which has a worker on each device"
+        yield "workers per-node", _ON_A_CLUSTER
 
 
 def _plan(command: Any) -> _Rules:
     yield _TRAINING, "on a step that is only compiled"
-    yield "workers per-node", "here; --cluster has a worker on each device"
+    yield "workers per-node", _ON_A_CLUSTER
     if re.match(r"1x|\D", command.cluster):
         yield "network ports", "on one node or a TPU slice, which have their own links"
 
@@ -161,7 +185,7 @@ def _tune(command: Any) -> _Rules:
         alias = " compute" * bool(command.gradient_seconds)
         yield f"gradient-seconds ports{alias}", "with --measure"
     if command.cluster:
-        yield "workers", "with --cluster"
+        yield "workers", _ON_A_CLUSTER
 
 
 def _what_if(command: Any) -> _Rules:

@@ -34,6 +34,11 @@ def applied(config: object, keywords: Mapping[str, object]) -> object:
         config = dataclasses.replace(config, **fields)
     for name, value in fields.items():
         if name not in keywords and written.get(name, value) != value:
+            if isinstance(config, Mapping):  # a file may be meant for another task
+                raise ConfigError(
+                    f"{name}: is {written[name]} in the config, but {value} in the "
+                    "problem. Remove it from the config, or change the problem."
+                )
             warn(
                 f"experiments.run: {name} is {value}, as in the problem; the config's "
                 f"{written[name]} has no effect."

@@ -224,11 +224,13 @@ def test_each_python_block_runs_as_a_standalone_script(block: Block, tmp_path: P
 PLAIN_STEP = """
 tx = optax.adam(1e-3)
 loss_fn = lambda params, batch: ((batch @ params - 1) ** 2).mean()
-def step(params, opt_state, batch):
+feedback = ()
+opt_state = tx.init(params)
+def step(params, opt_state, feedback, batch):
     grads = jax.grad(loss_fn)(params, batch)
     grads = jax.lax.pmean(grads, "data")
     updates, opt_state = tx.update(grads, opt_state, params)
-    return optax.apply_updates(params, updates), opt_state
+    return optax.apply_updates(params, updates), opt_state, feedback
 """
 
 
@@ -253,9 +255,9 @@ def test_the_first_diff_sends_a_quarter_of_a_plain_steps_bytes(loop: str):
     def train(program: str) -> tuple[float, float]:
         names = {"jax": jax, "optax": optax, "bagua_jax": bagua_jax}
         names["bytegrad"] = bytegrad
+        names["params"] = np.zeros(size, np.float32)
         exec(program, names)
-        params = np.zeros(size, np.float32)
-        state = params, names["tx"].init(params)
+        state = names["params"], names["opt_state"], names["feedback"]
         if loop == "pmap":
             step = jax.pmap(names["step"], "data")
             state = jax.tree.map(lambda x: np.stack([x] * workers), state)
@@ -266,7 +268,7 @@ def test_the_first_diff_sends_a_quarter_of_a_plain_steps_bytes(loop: str):
                 mesh=jax.make_mesh(
                     (workers,), ("data",), (jax.sharding.AxisType.Auto,)
                 ),
-                in_specs=(jax.P(), jax.P(), jax.P("data")),
+                in_specs=(jax.P(), jax.P(), jax.P(), jax.P("data")),
                 out_specs=jax.P(),
                 check_vma=loop == "shard_map",
             )

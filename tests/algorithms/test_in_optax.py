@@ -39,6 +39,7 @@ QUASI_GLOBAL = alg.quasi_global_momentum(0.1, **ON)
 ACCO = alg.acco(0.1, **ON)
 ZERO_ONE = alg.zero_one_adam(0.1, **ON)
 HEAVY = optax.sgd(0.1, momentum=0.9)
+IMPURE = optax.adamw(0.1, mask=lambda params: MATRIX)  # it reads a dict
 DECAY = optax.add_decayed_weights(-0.01)
 WARMUP = optax.warmup_cosine_decay_schedule(0.0, 0.1, 2, 10)
 
@@ -120,6 +121,9 @@ WRONG = {
         contrib.schedule_free(chain(SGD, LOCAL), 0.1),
         "the move",
     ),
+    "gossip, impure adamw": (chain(GOSSIP, IMPURE), LAST),
+    "impure adamw, mean": (chain(IMPURE, MEAN), BEFORE),
+    "dgc, impure adamw": (chain(DGC, IMPURE), SECOND),
     "clip, sgd, mean": (chain(optax.clip(1.0), SGD, MEAN), BEFORE),
     "dgc, momentum": (chain(DGC, HEAVY), SECOND),
     "momentum, dgc": (chain(HEAVY, DGC), SECOND),
@@ -160,6 +164,7 @@ RIGHT = {
         optax.masked(chain(SGD, LOCAL), MATRIX), optax.masked(SGD, VECTOR)
     ),
     "others earlier": chain(optax.masked(SGD, VECTOR), optax.masked(MEAN, MATRIX)),
+    "impure adamw, gossip": chain(IMPURE, GOSSIP),
     "sgd, mean": chain(DECAY, optax.sgd(WARMUP, 0.9), MEAN),
     "gossip, diloco": chain(SGD, GOSSIP, alg.diloco(local_steps=2, **ON)),
     "dgc, sgd": chain(DGC, optax.clip_by_global_norm(1.0), DECAY, optax.sgd(WARMUP)),

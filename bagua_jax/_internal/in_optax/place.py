@@ -1,7 +1,8 @@
 """Refuse an algorithm in the wrong place of a chain, or inside the wrong wrapper."""
 
+import inspect
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -168,11 +169,27 @@ def _sides(scope: Mapping[str, Any], leaves: Any) -> tuple[Stretch, Stretch] | N
     extra = {k: x for k, x in scope["extra_args"].items() if purity.is_pure(x)}
 
     def stretch(parts):
-        pure = [part for part in parts if purity.is_pure(part[0])]
+        pure = [*_pure_parts(parts)]
         return Stretch(pure, scope["updates"], scope["params"], extra, leaves)
 
     at = len(scope["new_state"])
     return stretch(parts[:at]), stretch(parts[at + 1 :])
+
+
+def _pure_parts(parts: Iterable[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
+    """Skip impure transforms. Keep the pure parts of a chain, such as ``adamw``."""
+    for update, state in parts:
+        if purity.is_pure(update):
+            yield update, state
+        elif _name(update) == ("optax", "chain.<locals>.update_fn"):
+            inner = inspect.getclosurevars(update).nonlocals["update_fns"]
+            yield from _pure_parts(zip(inner, state, strict=True))
+
+
+def _name(update: Any) -> tuple[str, str]:
+    """Return the package and the qualified name of a function."""
+    package = str(getattr(update, "__module__", "")).partition(".")[0]
+    return package, getattr(update, "__qualname__", "")
 
 
 def _of_shards(algorithm: Algorithm, updates: Any) -> Iterator[str]:
@@ -312,8 +329,7 @@ def _has_floats(state: Any) -> bool:
 
 
 def _is_local(update: Any) -> bool:
-    name = getattr(update, "__module__", ""), getattr(update, "__qualname__", "")
-    return name == ("bagua_jax.training.wrappers", "local.<locals>.update_fn")
+    return _name(update) == ("bagua_jax", "local.<locals>.update_fn")
 
 
 def _in_wrappers(algorithm: Algorithm) -> Iterator[str]:

@@ -8,8 +8,8 @@ import pytest
 from bagua_jax import experiments
 from bagua_jax._internal.system import redaction
 from bagua_jax.entries import REGISTRY, algorithm
-from bagua_jax.experiments import config
-from bagua_jax.experiments.config import ConfigError, catalog
+from bagua_jax.experiments import config, tasks
+from bagua_jax.experiments.config import ConfigError, _secrets, catalog
 
 pytestmark = pytest.mark.quick
 
@@ -145,3 +145,30 @@ def test_a_password_is_refused_before_the_task_gets_it(lab, argument):
 )
 def test_similar_arguments_are_no_passwords(argument):
     assert not redaction.has_password(f"mine:task({argument})")
+
+
+def from_a_database(source: str, password: str):
+    return tasks.load("quadratic")._replace(title=f"rows of {source}")
+
+
+def test_nothing_that_is_made_from_a_stored_run_shows_its_password(lab, monkeypatch):
+    source = '"db://ada:made-up-1@db.invalid"'
+    task = f"{__name__}:from_a_database({source}, password=made-up-2)"
+    with monkeypatch.context() as patch:  # as earlier versions have stored it
+        patch.setattr(_secrets, "refuse", lambda config: None)
+        patch.setattr("sys.argv", ["bagua-jax", "--task.password", "made-up-2"])
+        assert lab.run(task=task, where="simulate", steps=2)[0] == 0
+    top = lab.folder().parent
+    assert "made-up" in (lab.folder() / "config.yaml").read_text()
+    said = (
+        lab.main("report", str(top)),
+        lab.main("compare", str(top), "--table", str(top / "a.csv")),
+    )
+    assert [status for status, *_ in said] == [0, 0]
+    runs = experiments.load(top)
+    texts = [str(said), experiments.frame(runs).to_csv()]
+    texts += [
+        (top / x).read_text("utf-8") for x in ("report.html", "results.json", "a.csv")
+    ]
+    assert not any("made-up" in text for text in texts)
+    assert runs[0].model() is not None

@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 from urllib.parse import quote, unquote
 
@@ -26,7 +26,7 @@ def _assigned(names: str, least: int) -> re.Pattern[str]:
 
 _NAMED = [
     _assigned("password|passwd|passphrase|pwd(?!=/)", 1),
-    _assigned("secret|(?:api|access|secret|account)_?key", 8),
+    _assigned("secret|(?:api|access|secret|account)[-_]?key", 8),
     _assigned("(?:access|api|auth|hf)_?token|(?<!_)token", 8),
     re.compile(r"(?i)[?&](?:key|sig|[\w-]*signature)=([^\s&'\"]{16,})"),
     re.compile(r"https?://([^\s/:@]{20,})@"),  # too long for the name of a user
@@ -57,6 +57,20 @@ def hide(text: str) -> str:
     for pattern in _PATTERNS:
         text = pattern.sub(_without_group, text)
     return text
+
+
+def hide_in_command(words: Sequence[str]) -> list[str]:
+    """Hide the credentials of a command line, also in the word after a flag.
+
+    >>> hide_in_command(["--task.api-key", "made-up-key", "--steps", "9"])
+    ['--task.api-key', '***', '--steps', '9']
+    """
+    return [
+        _HIDDEN
+        if flag.startswith("--") and _is_named_as_secret(flag.replace("-", "_"), word)
+        else hide(word)
+        for flag, word in zip(["", *words], words, strict=False)
+    ]
 
 
 def has_password(text: str) -> bool:
@@ -93,7 +107,8 @@ def without_passwords(value: Any) -> Any:
 
 
 def _is_named_as_secret(name: str, value: str) -> bool:
-    return not has_password(value) and has_password(f"{name}={value}")
+    has_own = has_password(name) or has_password(value)
+    return not has_own and has_password(f"{name}={value}")
 
 
 def _is_variable(secret: str) -> bool:

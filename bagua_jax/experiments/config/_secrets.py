@@ -7,6 +7,7 @@ from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._experiment import ExperimentConfig, Run
 from bagua_jax.experiments.config._mistakes import together
 from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.config.strict_yaml import read_yaml, write_yaml
 
 
 def refuse(config: ExperimentConfig | Run) -> None:
@@ -26,3 +27,14 @@ def refuse(config: ExperimentConfig | Run) -> None:
                         "quotes."
                     )
                 )
+
+
+def hidden(text: str) -> str:
+    """Return the text of a stored config, without passwords if it has any.
+
+    >>> print(hidden("task: mine:task(password=abc)"), end="")
+    task: mine:task(password=***)
+    """
+    fields = read_yaml(text)  # in the text, a line may end inside a password
+    shown = redaction.without_passwords(fields)
+    return text if shown == fields else write_yaml(shown)

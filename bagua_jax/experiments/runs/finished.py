@@ -260,7 +260,7 @@ def read_as(run: Run, folder: Path) -> Finished | None:
     if run.seconds and not run._timeline:  # its config does not state the steps
         run = run.stored_in(run.folder, run.key)
         vars(run).update(steps=summary["steps"])
-    settings = redaction.without_passwords(run.identity)
+    settings = run.identity
     if flags := summary.get("async"):
         settings = settings | {"where": "async", "async": flags}
         if flags["exchange"] == "pairs":  # pairs use no algorithm
@@ -286,13 +286,13 @@ def _read_verified_results(run: Run, folder: Path) -> format_1.Contents:
 
 
 def flat(facts: dict[str, Any], above: str = "") -> dict[str, Any]:
-    """Flatten nested settings.
+    """Flatten nested settings for display; passwords in them are hidden.
 
     >>> flat({"seed": 0, "optimizer": {"name": "sgd"}})
     {'seed': 0, 'optimizer.name': 'sgd'}
     """
     found: dict[str, Any] = {}
-    for name, value in facts.items():
+    for name, value in redaction.without_passwords(facts).items():
         is_nested = isinstance(value, dict)
         found |= (
             flat(value, f"{above}{name}.") if is_nested else {f"{above}{name}": value}

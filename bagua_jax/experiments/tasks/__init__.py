@@ -40,6 +40,7 @@ from typing import Any
 
 import jax
 
+from bagua_jax._internal.system import redaction
 from bagua_jax.experiments.config import _paths, names
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -156,7 +157,10 @@ def load(name: str) -> Task:
             f"task: {quote(name)} must be a Task or a function that returns one, got "
             f"{type(task).__name__}."
         )
-    return _untraced(task) if names.is_own(bare) else task
+    if not names.is_own(bare):
+        return task
+    # The title may show an argument, in which a variable has become a password.
+    return _untraced(task)._replace(title=redaction.hide(str(task.title)))
 
 
 def _find(name: str) -> tuple[str, object, dict[str, object]]:

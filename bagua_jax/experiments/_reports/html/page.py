@@ -15,6 +15,7 @@ import numpy as np
 
 import bagua_jax
 from bagua_jax import network
+from bagua_jax._internal.system import redaction
 from bagua_jax.experiments._reports.drawing import colors
 from bagua_jax.experiments._reports.html import opening, page_curves
 from bagua_jax.experiments._reports.html.page_curves import is_plotted, rounded
@@ -50,7 +51,7 @@ from bagua_jax.experiments._reports.time_and_bytes.clock import (
     Clock,
     all_reduce_note,
 )
-from bagua_jax.experiments.config import _server
+from bagua_jax.experiments.config import _secrets, _server
 from bagua_jax.experiments.config._plans import chosen_plan
 from bagua_jax.experiments.config.names import is_own
 from bagua_jax.experiments.runs import _series
@@ -535,7 +536,8 @@ def _environment_section(name: str, runs: Sequence[Finished]) -> str:
     rows: dict[str, list[Any]] = {}  # distinct values of each field over all seeds
     for run in runs:
         found = _read_json(run.folder / "environment.json")
-        command = shlex.join(["bagua-jax", *found.pop("command", [])[1:]])
+        words = redaction.hide_in_command(found.pop("command", [])[1:])
+        command = shlex.join(["bagua-jax", *words])
         found.pop(origin.KEY, None)
         versions = found.pop("versions", {})
         for key, value in ({"command": command} | found | versions).items():
@@ -544,7 +546,9 @@ def _environment_section(name: str, runs: Sequence[Finished]) -> str:
     made = "".join(f"<code>{html.escape(line)}</code> " for line in rows.pop("command"))
     cells = ((key, ", ".join(map(str, values))) for key, values in rows.items())
     table = "".join(f"<tr>{_html_cells('td', pair)}</tr>" for pair in cells)
-    config = html.escape((runs[0].folder / "config.yaml").read_text("utf-8"))
+    config = html.escape(
+        _secrets.hidden((runs[0].folder / "config.yaml").read_text("utf-8"))
+    )
     verb = "async" if runs[0].settings["where"] == "async" else "run"
     others = ", ".join(str(run.settings["seed"]) for run in runs[1:])
     seeds = f" Other runs: <code>--seed</code> {others}." if others else ""

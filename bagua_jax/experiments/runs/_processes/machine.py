@@ -43,7 +43,7 @@ def environment() -> dict[str, Any]:
 
     return {
         "started": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
-        "command": [redaction.hide(word) for word in sys.argv],
+        "command": redaction.hide_in_command(sys.argv),
         "versions": _package_versions(),
         "system": platform.platform(),
         "processor": processor(),

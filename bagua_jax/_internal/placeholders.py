@@ -10,8 +10,6 @@ from typing import Any
 import jax
 import numpy as np
 
-_MAX_WIDTH = 256
-
 
 def emptied(tree: Any, width: int = 2) -> Any:
     """Give the placeholders in a tree of arrays or shapes their empty shapes.
@@ -22,14 +20,6 @@ def emptied(tree: Any, width: int = 2) -> Any:
     return jax.tree.map(
         lambda x: x._emptied(width) if is_state(x) else x, tree, is_leaf=is_state
     )
-
-
-def for_each_width(tree: Any) -> list[Any]:
-    """List the emptied trees that are possible if a state does not show its width."""
-    narrow, wide = (jax.tree.leaves(emptied(tree, width)) for width in (1, 2))
-    if [*map(np.shape, narrow)] == [*map(np.shape, wide)]:
-        return []
-    return [emptied(tree, width) for width in range(1, _MAX_WIDTH + 1)]
 
 
 def marks(tree: Any) -> list[bool]:

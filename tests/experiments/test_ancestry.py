@@ -221,23 +221,32 @@ def test_a_schedule_and_a_constant_rate_continue_each_other(lab):
     np.testing.assert_allclose(found[".params"], whole[".params"], rtol=1e-5)
 
 
-@pytest.mark.release_except("0.1-changes2-has seen test samples")
+@pytest.mark.release_except("cosine(0.1)-made for 4 steps")
 @pytest.mark.parametrize(
-    ("rate", "changes", "words"),
+    ("rate", "words"),
     [
-        ("cosine(0.1)", {}, "made for 4 steps, and now spans 4 + 4. Step 5 has the"),
-        ("optax:linear_schedule(0.1, 0.0, 5)", {}, "rate is 0 from step 6 to 8"),
-        (0.1, {"seed": 1}, "has seen test samples"),
+        ("cosine(0.1)", "made for 4 steps"),
+        ("optax:linear_schedule(0.1, 0.0, 5)", "rate is 0 from step 6 to 8"),
     ],
 )
 @pytest.mark.filterwarnings("always::UserWarning")
-def test_a_continuation_that_differs_from_one_run_warns(lab, rate, changes, words):
+def test_a_continuation_that_differs_from_one_run_warns(lab, rate, words):
     common = {"where": "simulate", "steps": 4, "optimizer": {"learning_rate": rate}}
     assert lab.run(output="parent", **common)[0] == 0
     flags = "--resume-from", str(lab.folder(output="parent"))
-    status, _, complaint = lab.run(*flags, **common | changes)
+    status, _, complaint = lab.run(*flags, **common)
     assert status == 0 and "warning: resume_from: " in complaint and words in complaint
     assert lab.lines()[0]["eval/excess_loss"] != lab.lines()[-1]["eval/excess_loss"]
+
+
+def test_a_schedule_that_has_ended_is_not_resumed(lab):
+    rate = "optax:linear_schedule(0.1, 0.0, 2)"
+    common = {"where": "simulate", "steps": 2, "optimizer": {"learning_rate": rate}}
+    assert lab.run(output="parent", **common)[0] == 0
+    flags = "--resume-from", str(lab.folder(output="parent"))
+    for _ in range(2):
+        status, _, complaint = lab.run(*flags, **common)
+        assert status == 1 and "would learn nothing" in complaint
 
 
 @pytest.mark.release

@@ -62,12 +62,13 @@ def test_moments_that_share_the_counter_of_the_schedule_start_anew(lab):
 
 
 def shifted():
-    """Return a task whose test data differ between processes."""
+    """Return a task whose test data differ between processes, unless its seed is 0."""
     task = tasks.quadratic()
 
     def data(seed, workers):
         made = task.data(seed, workers)
-        test = jax.tree.map(lambda x: x + jax.process_index(), made.test)
+        shift = jax.process_index() * seed
+        test = jax.tree.map(lambda x: x + shift, made.test)
         return made._replace(test=test)
 
     return task._replace(data=data)
@@ -77,6 +78,22 @@ CHOCO = {"name": "choco_sgd", "compressor": "topk(0.5)", "consensus_step_size": 
 GOSSIP = {"algorithms": [CHOCO]}
 SAMPLED = {"algorithms": [{"name": "scaffold", "local_steps": 2}], "participation": 2}
 ROUNDS = {"algorithms": ["local_sgd"], "local_epochs": 1, "rounds": 2}
+
+
+def launch(lab, **fields) -> subprocess.CompletedProcess:
+    words = "-m bagua_jax.experiments launch -n 2 -- run".split()
+    return subprocess.run(
+        [sys.executable, *words, lab.config(**fields), "--no-figures"],
+        capture_output=True,
+        text=True,
+        cwd=Path(__file__).parents[2],
+    )
+
+
+def test_processes_with_different_data_are_refused(lab):
+    done = launch(lab, task=f"{__name__}:shifted", seed=1)
+    said = " ".join((done.stdout + done.stderr).split())
+    assert done.returncode == 1 and "data differ between processes" in said
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
@@ -89,23 +106,15 @@ ROUNDS = {"algorithms": ["local_sgd"], "local_epochs": 1, "rounds": 2}
         pytest.param("start_from", ROUNDS, {}, marks=pytest.mark.release),
     ],
 )
-def test_two_processes_go_on_like_one_and_compare_data(lab, field, method, changes):
+def test_two_processes_go_on_like_one(lab, field, method, changes):
     optimizer = {"name": "sgd", "learning_rate": "cosine(0.1, end=0.05)"}
     fields = method | {"task": f"{__name__}:shifted", "optimizer": optimizer}
     status, _, complaint = lab.run(output="first", **fields)
     assert status == 0, complaint
     fields |= changes | {field: str(lab.folder("*", "first"))}
     assert lab.run(output="one", **fields)[0] == 0
-    path = lab.config(output=str(lab.root / "two"), **fields)
-    words = "-m bagua_jax.experiments launch -n 2 -- run".split()
-    done = subprocess.run(
-        [sys.executable, *words, path, "--no-figures"],
-        capture_output=True,
-        text=True,
-        cwd=Path(__file__).parents[2],
-    )
+    done = launch(lab, output=str(lab.root / "two"), **fields)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "data differ between processes" in done.stdout
     one, two = (
         [x["train/loss"] for x in lab.lines("*", k)[1:]] for k in ("one", "two")
     )

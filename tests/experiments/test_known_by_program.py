@@ -17,12 +17,13 @@ import optax
 import pytest
 from flax import linen as nn
 
-from bagua_jax import algorithms, experiments, theory
+from bagua_jax import experiments, theory
 from bagua_jax._internal.jaxprs import digests
 from bagua_jax._internal.system import opened, stopping
 from bagua_jax.entries import algorithm
 from bagua_jax.experiments import cli, config, tasks
 from bagua_jax.experiments.config import _caches, catalog
+from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._training import sources, traced, verdicts
 from bagua_jax.experiments.runs._training.member import Member
 from bagua_jax.experiments.tasks import _fingerprint, from_model
@@ -95,6 +96,19 @@ class Session:
         self.stops = False
         stopping.in_force = None
 
+    def asks(self, words, *task, **fields):
+        """Assert that a call is refused each time, and changes no stored file."""
+
+        def stored():
+            files = Path("runs").rglob("*")
+            return {x: x.read_bytes() for x in files if x.is_file()}
+
+        before = stored()
+        for _ in range(2):
+            with pytest.raises(RunError, match=f"(?s){words}.*reuse=True.*overwrite"):
+                self.train(*task, **fields)
+        assert stored() == before
+
     def upgrade(self):
         self.monkeypatch.setattr(optax, "__version__", "99")
         self.monkeypatch.setattr(digests, "_type", str)
@@ -126,7 +140,7 @@ def test_a_setting_repeats_the_run_and_its_undoing_does_not(
     assert len(experiments.load("runs")) == 1  # with no warning of the edit
 
 
-def test_a_job_goes_on_with_other_constants_but_not_with_other_shapes(session):
+def test_a_job_asks_about_other_constants_and_starts_again_with_other_shapes(session):
     session.monkeypatch.setenv("SLURM_JOB_ID", "1")
     session.stop()
     session.restart()
@@ -135,8 +149,9 @@ def test_a_job_goes_on_with_other_constants_but_not_with_other_shapes(session):
     assert session.saved == [1]
     session.restart()
     vars(session.study.cfg).update(width=2, target=3.0)
+    session.asks("the task differs")
     with pytest.warns(UserWarning, match="constants differed after a restart"):
-        assert session.train() == (2, [2])
+        assert session.train(reuse=True) == (2, [2])
     with pytest.warns(UserWarning, match="constants differed after a restart"):
         experiments.load("runs")
 
@@ -190,8 +205,9 @@ def test_a_script_with_a_loop_continues_each_of_its_tasks(session):
     session.upgrade()
     session.restart(name="__main__")
     for y in 1.0, 2.0:
+        session.asks("another version of optax", session.study.make(y=y))
         with pytest.warns(UserWarning, match="another version of optax"):
-            assert session.train(session.study.make(y=y)) == (y, [])
+            assert session.train(session.study.make(y=y), reuse=True) == (y, [])
 
 
 @pytest.mark.parametrize("name", ["study", "__main__"])
@@ -263,52 +279,73 @@ def test_a_sweep_is_kept_if_its_task_holds_a_seeded_generator(session):
     assert session.train("study:seeded", sweep=grid) == (value, [])
 
 
-def test_an_upgrade_keeps_the_run_of_a_cell_and_the_next_edit_shows(session):
+def test_an_upgrade_asks_about_a_cell_once_and_the_next_edit_shows(session):
     session.train(session.study.make(1.0))
     session.upgrade()
+    session.asks("another version of optax", session.study.make(1.0))
     with pytest.warns(UserWarning, match="another version of optax"):
-        assert session.train(session.study.make(1.0)) == (1, [])
+        assert session.train(session.study.make(1.0), reuse=True) == (1, [])
+    assert session.train(session.study.make(1.0)) == (1, [])
     assert session.train(session.study.make(2.0)) == (2, [1, 2])
 
 
-@pytest.mark.parametrize("rank", [pytest.param(4, marks=pytest.mark.quick), 1, 256])
-@pytest.mark.filterwarnings("ignore:powersgd. nothing is compressed")
-def test_an_upgrade_keeps_a_cells_run_with_the_empty_placeholders_of_0_12(
-    session, monkeypatch, rank
-):
-    """Their shape had the rank, which neither today's state nor this config shows."""
-    empty = True
-
-    @algorithm("gradient")
-    def own(*, axis_name):
-        tx = algorithms.powersgd(axis_name=axis_name, rank=rank)
-
-        def init(params):
-            state = tx.init(params)
-            return state._replace(basis=jnp.zeros((0, rank))) if empty else state
-
-        return optax.GradientTransformation(init, tx.update)
-
-    def train(width=1):
-        return session.train(session.study.make(1.0, width=width), algorithms=[own])
-
-    assert train() == (1, [1, 2])
-    empty = False
-    session.upgrade()
-    with pytest.warns(UserWarning, match="another version of optax"):
-        assert train() == (1, [])
-    monkeypatch.setattr(optax, "__version__", "100")
-    assert train(width=2) == (1, [1, 2])  # other shapes still show an edit
-
-
-def test_a_stored_trace_has_only_the_fields_that_version_0_12_accepts(session):
+def test_an_upgrade_with_an_edit_trains_nothing_unasked(session):
     session.train()
-    document = json.loads((session.run.run.folder / "sources.json").read_text())
-    (trace,) = document["traces"]
-    assert {*trace} == {
-        *("task", "method", "data", "setting", "inputs", "state", "outline", "opaque"),
-        *("versions", "devices", "is_sampled", "turn", "arguments", "variables"),
-    }
+    session.upgrade()
+    session.restart(STUDY.replace("target=0.0", "target=2.0"))
+    session.asks("study.py changed, and it began with another version")
+    assert session.train(overwrite=True) == (2, [1, 2])
+    with pytest.warns(UserWarning, match="study.py changed"):
+        (old,) = experiments.load("runs/e/replaced")
+    assert old.summary["eval/value"] == 0
+
+
+def test_an_upgrade_with_the_same_program_asks_nothing(session):
+    session.train()
+    session.monkeypatch.setattr(optax, "__version__", "99")
+    assert session.train() == (0, [])
+
+
+@pytest.mark.parametrize("change", ["upgrade", "setting", "code", "data"])
+def test_a_requeued_job_continues_only_with_its_code_and_data(session, change):
+    session.monkeypatch.setenv("SLURM_JOB_ID", "1")
+    session.stop()
+    session.monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    session.restart(STUDY.replace("/ 2", "/ 4") if change == "code" else STUDY)
+    if change == "upgrade":
+        session.upgrade()
+        with pytest.warns(UserWarning, match="another version of optax"):
+            assert session.train() == (0, [2])
+        return
+    vars(session.study.cfg).update(
+        {"setting": {"target": 1}, "data": {"y": 1.0}}.get(change, {})
+    )
+    with pytest.raises(
+        RunError, match="other data" if change == "data" else "job began"
+    ):
+        session.train()
+    assert session.saved == []
+
+
+@pytest.mark.parametrize("sweep", [None, {"seed": [0]}])
+def test_a_split_without_a_seed_is_not_continued(session, sweep):
+    session.study.drawn = lambda: session.study.make(y=np.random.default_rng().random())
+    session.stops = True
+    with pytest.raises(KeyboardInterrupt):
+        session.train("study:drawn", sweep=sweep)
+    session.stops = False
+    stopping.in_force = None
+    session.asks("give every shuffle and split a seed", "study:drawn", sweep=sweep)
+
+
+@pytest.mark.release_except("jit")
+@pytest.mark.parametrize("wrapper", ["jit", "checkpoint"])
+def test_an_edit_that_a_cached_helper_reads_repeats_the_run(session, wrapper):
+    helper = f"GAIN = 1\nshown = jax.{wrapper}(lambda x: GAIN * x)\n"
+    session.restart(STUDY + helper + "task = make(1.0, shown=shown)")
+    assert session.train() == (1, [1, 2])
+    session.study.GAIN = 2
+    assert session.train() == (2, [1, 2])
 
 
 def test_a_run_of_version_0_10_is_kept_and_then_known_by_its_program(session):
@@ -506,7 +543,7 @@ def test_a_requeued_script_with_a_loop_continues_each_of_its_tasks(session):
         assert session.train(session.study.make(y=y)) == (y, steps)
 
 
-def test_the_kind_of_device_excuses_a_cell_and_the_processor_does_not(session):
+def test_the_kind_of_device_may_excuse_a_cell_and_the_processor_may_not(session):
     def began_on(devices):
         run = session.run.run
         trace = dataclasses.replace(sources.traces(run)[0], devices=devices)
@@ -515,17 +552,20 @@ def test_the_kind_of_device_excuses_a_cell_and_the_processor_does_not(session):
 
     session.train(session.study.make(y=1.0))
     began_on("Tesla T4, Xeon, 2 cores")
+    session.asks("other devices .Tesla T4", session.study.make(y=1 + 1e-7))
     with pytest.warns(UserWarning, match=r"other devices \(Tesla T4\)"):
-        assert session.train(session.study.make(y=1 + 1e-7)) == (1, [])
+        assert session.train(session.study.make(y=1 + 1e-7), reuse=True) == (1, [])
     began_on("cpu, Xeon, 96 cores")
     assert session.train(session.study.make(1.0, y=1.0)) == (2, [1, 2])
 
 
-def test_an_upgrade_warns_once_for_all_runs_and_for_good(session):
+def test_an_upgrade_asks_once_for_all_runs_and_then_warns_for_good(session):
     both = {"algorithms": ["gradient_allreduce", "decentralized"]}
     session.train(**both)
     session.upgrade()
-    for read in lambda: session.train(**both), lambda: experiments.load("runs"):
+    session.asks("gradient_allreduce, decentralized: the task", **both)
+    reuse = functools.partial(session.train, reuse=True, **both)
+    for read in reuse, lambda: experiments.load("runs"):
         with pytest.warns(UserWarning, match="another version of optax") as said:
             read()
         assert len(said) == 1 and session.saved == []
@@ -540,10 +580,10 @@ def test_methods_that_had_other_versions_of_a_cells_task_are_named(session):
         experiments.load("runs")
 
 
-def test_a_later_call_warns_of_what_a_callback_may_read(session):
+def test_a_later_call_asks_about_what_a_callback_may_read(session):
     session.train("study:on_host")
-    with pytest.warns(UserWarning, match="a setting may have changed"):
-        assert session.train("study:on_host") == (1, [])
+    session.asks("a setting may have changed", "study:on_host")
+    assert session.train("study:on_host", reuse=True) == (1, [])
 
 
 @pytest.mark.parametrize("block", [1, 7, 1000])

@@ -84,7 +84,9 @@ class Project:
         np.savetxt("x.txt", np.random.default_rng(seed).normal(size=40))
         Path("cache.npy").unlink(missing_ok=True)
 
-    def run(self, *flags: str, stops=False, command="run", **fields) -> str:
+    def run(
+        self, *flags: str, stops=False, refused=False, command="run", **fields
+    ) -> str:
         sys.modules.pop("life", None)
         verdicts._turns.clear()
         importlib.invalidate_caches()
@@ -101,7 +103,7 @@ class Project:
         }
         config = self.lab.config(**usual | self.fields | fields)
         status, out, err = self.lab.main(command, config, *flags)
-        assert status == 0 or "interrupted" in err, err
+        assert status == refused or "interrupted" in err, err
         return out + err
 
     def folder(self, output="runs") -> Path:
@@ -173,8 +175,11 @@ class Machine:
 
     def _train(self, stops: bool):
         done = self.steps.get(self.history[-1], 0)
-        assert ("finished" in self.project.run("--check")) == (done == 4)
-        for line in self.project.run(stops=stops).splitlines():
+        asks = "needs --reuse" in self.project.run("--check")
+        assert not asks or jax.__version__ == "99"
+        flags = ["--reuse"] * asks
+        assert ("finished" in self.project.run("--check", *flags)) == (done == 4)
+        for line in self.project.run(*flags, stops=stops).splitlines():
             assert "warning" not in line or "another version of jax" in line
         end = 2 if stops and not done else 4
         assert self.project.saved == [*range(done + 2, end + 1, 2)]
@@ -309,7 +314,8 @@ def test_other_data_at_a_restart_are_named_wherever_the_result_is(project, monke
     monkeypatch.setenv("SHUFFLE", "3")
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     words = "data differed after a restart"
-    assert words in project.run() and project.saved == [4]
+    assert "makes other data" in project.run(refused=True) and not project.saved
+    assert words in project.run("--reuse") and project.saved == [4]
     assert "now makes other data" in project.run(output="whole")
     assert words in Path("runs/small/report.html").read_text()
     project.lab.main("compare", "runs", "--table", "table.md")
@@ -317,7 +323,9 @@ def test_other_data_at_a_restart_are_named_wherever_the_result_is(project, monke
     with pytest.warns(UserWarning, match=words):
         experiments.load("runs")
     assert words in project.run()
-    said = project.run(output="more", resume_from=str(project.folder()))
+    more = {"output": "more", "resume_from": str(project.folder())}
+    assert "are not those of" in project.run(refused=True, **more)
+    said = project.run("--reuse", **more)
     assert words in said and "not those of its ancestor" in said
 
 

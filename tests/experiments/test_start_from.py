@@ -1,13 +1,17 @@
 """Test starting a run from the parameters and optimizer moments of another run."""
 
 import shutil
+from pathlib import Path
 
+import jax
 import numpy as np
 import optax
 import pytest
 
+from bagua_jax import experiments
 from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._training import ancestry
 
 ADAM = {"name": "adam", "learning_rate": 0.05}
@@ -62,5 +66,63 @@ def test_the_new_run_starts_from_the_mean_over_the_old_workers(lab):
     assert (adam.count, schedule.count, outer.count) == (6, 0, 0)
     state, _ = started("bytegrad", optimizer={"name": "lion"})
     assert not optax.tree.get(state.opt_state, "mu").any()
-    with pytest.warns(UserWarning, match="has seen test samples"):
-        started({"name": "demo", "learning_rate": 0.1}, seed=1)
+    started({"name": "demo", "learning_rate": 0.1})
+
+
+def coins(rows: int, seed: int = 0) -> np.ndarray:
+    """Return rows of noise with labels that are coin flips."""
+    rng = np.random.default_rng(seed)
+    return np.c_[rng.normal(size=(60, 3)), rng.integers(2, size=60)][:rows]
+
+
+@pytest.fixture
+def on_coins(lab, monkeypatch):
+    """Give a function that trains on a table, and returns the run."""
+    monkeypatch.chdir(lab.root)
+    np.savetxt("coins.csv", coins(50), "%g", ",")
+
+    def train(name, task="coins.csv", **fields):
+        small = {"workers": 2, "steps": 2, "batch_size": 4, "figures": False}
+        fields |= {"experiment": name, "algorithms": ["gradient_allreduce"]}
+        return experiments.run({}, task=task, **small, **fields)[0]
+
+    return train
+
+
+@pytest.mark.parametrize("field", ["start_from", "resume_from"])
+def test_descendants_with_other_seeds_keep_the_test_set(on_coins, field):
+    def samples(run):
+        return sorted(np.concatenate([x["x"][:, 0] for x in run.clients()]))
+
+    first = on_coins("first", seed=1)
+    child = on_coins("child", seed=2, **{field: str(first.folder)})
+    grandchild = on_coins("grandchild", seed=3, **{field: str(child.folder)})
+    for old, new in (first, child), (child, grandchild):
+        loss = old.summary["eval/loss"]
+        assert new.metrics[0]["eval/loss"] == pytest.approx(loss, rel=1e-5)
+    shutil.rmtree(child.folder)
+    assert samples(grandchild) == samples(first)
+
+
+def test_other_data_than_the_ancestors_are_refused_before_any_folder(on_coins):
+    start = {"start_from": str(on_coins("first").folder)}
+    np.savetxt("other.csv", coins(50, seed=1), "%g", ",")
+    on_coins("fine-tuned", "other.csv", **start)
+    np.savetxt("coins.csv", coins(60), "%g", ",")
+    for flags in {}, {"overwrite": True}, {"sweep": {"seed": [0, 1]}}:
+        with pytest.raises(RunError, match="data are not those of .*first"):
+            on_coins("child", **start, **flags)
+    assert not [*Path("runs").glob("child*/*/")]
+
+
+def test_a_test_set_of_its_own_lets_the_training_data_grow(on_coins):
+    def task(rows):
+        plain = tasks.load("coins.csv")
+        data = plain.data(0, 2)
+        train = jax.tree.map(lambda x: x[:rows], data.train)
+        grown = tasks.Data(train, data.labels[:rows], data.test)
+        return plain._replace(data=lambda seed, workers: grown)
+
+    first = on_coins("first", task(20))
+    child = on_coins("child", task(40), start_from=str(first.folder))
+    assert child.metrics[0]["eval/loss"] == pytest.approx(first.summary["eval/loss"])

@@ -29,6 +29,7 @@ from bagua_jax.experiments.runs._files import (
     checkpoint,
     encodings,
     format_1,
+    splits,
 )
 from bagua_jax.experiments.runs._files.migrations import Arrays
 from bagua_jax.experiments.tasks._table_features import Encoding, encoding_of
@@ -94,7 +95,7 @@ class Trained:
     def _encoding_from_file(self, kind: str) -> Encoding | None:
         """Read the data again, for a run that has not stored its encoding."""
         task = self._task()
-        data = task.data(self.run.seed, self.run.workers)
+        data = task.data(splits.seed_of(self.run), self.run.workers)
         with contextlib.suppress(TypeError, ValueError):  # it has other columns
             loss = task.metrics(self.tree(0), data.test, self.tree(1))["loss"]
             if np.isclose(loss, self.summary["eval/loss"], rtol=1e-3):

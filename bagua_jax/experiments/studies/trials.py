@@ -30,7 +30,7 @@ from bagua_jax.experiments.config import (
     optimizers,
 )
 from bagua_jax.experiments.config._participation import require_everyone
-from bagua_jax.experiments.runs._files import folders, integrity
+from bagua_jax.experiments.runs._files import integrity
 from bagua_jax.experiments.runs._processes import machine
 from bagua_jax.experiments.runs._training import (
     ancestry,
@@ -38,6 +38,7 @@ from bagua_jax.experiments.runs._training import (
     checks,
     evaluation,
     program,
+    questions,
     stepping,
     train,
 )
@@ -160,7 +161,7 @@ class Trials:
     def _common_start(self, seed: int) -> tuple[ancestry.Ancestor, tasks.Data]:
         (run,) = catalog.resolve(self._start_config(seed))
         data = tasks.data_of(self._task, seed, run.workers)
-        run = folders.find(run)
+        run = questions.settled(run)
         train.execute(run, self._task, data, Console())
         return ancestry.find(dataclasses.replace(run, start_from=str(run.folder))), data
 

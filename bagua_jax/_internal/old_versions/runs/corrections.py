@@ -135,6 +135,12 @@ ROWS = (
     # --- 0.17 ---
     Correction(
         "0.17",
+        "a test set that may hold samples on which the model was trained before",
+        {"environment.origin.warnings": "may have been trained on test samples"},
+        {"environment.origin": False, "has_another_seed_than_its_ancestor": True},
+    ),
+    Correction(
+        "0.17",
         "a regression whose first weights made SGD unstable",
         {"table.label_scale": True, "optimizer.name": ("sgd",)}
         | {"task": Not(r"layers\s*=\s*0")},

@@ -77,6 +77,12 @@ def follows_a_seed(run: Facts) -> bool:
 
 
 @_derived
+def has_another_seed_than_its_ancestor(run: Facts) -> bool:
+    seed = re.search(r"-s(\d+)/?$", run["start_from"] or run["resume_from"] or "")
+    return seed is not None and int(seed[1]) != run["seed"]
+
+
+@_derived
 def has_server(run: Facts) -> bool:
     return bool(run["local_epochs"]) or run["participation"] is not None
 

@@ -114,6 +114,11 @@ def earlier_versions(folder: Path) -> tuple[str, ...]:
     return (version, _FIRST) if version == files.UNSTAMPED else (version,)
 
 
+def guessed_types(folder: Path) -> bool:
+    """Return whether a run's version built objects for arguments without a type."""
+    return files.begun_by(folder).startswith("0.7.")
+
+
 def as_in(
     version: str, config: Mapping[str, Any], unset: Collection[str] = ()
 ) -> dict[str, Any]:

@@ -107,6 +107,7 @@ def run(
             command = _command_of(config, fields, figures, draws)
         command = dataclasses.replace(command, overwrite=overwrite, reuse=reuse)
         _prepare_jax(command)
+        base.forget_traces(command)
         with base.in_its_precision(command):
             if any(name.partition(".")[0] == "optimizer" for name in fields):
                 _warn_of_an_unused_optimizer(command.experiment)

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import os
+import re
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -78,6 +79,18 @@ def in_its_precision(command: object) -> contextlib.AbstractContextManager:
     from bagua_jax.experiments._data import precision
 
     return precision.wide(True)
+
+
+def forget_traces(command: object) -> None:
+    """Empty JAX's caches if a config names code of the user.
+
+    A helper under ``jit``, ``checkpoint`` or ``scan`` would otherwise keep the global
+    variables of its first call, and an edit would neither show nor be trained.
+    """
+    if isinstance(command, OnConfig) and (jax := sys.modules.get("jax")):
+        settings = repr((command.experiment, getattr(command, "grid", None)))
+        if re.search(r"\b(?!optax:)[\w.]+:[A-Za-z_]", settings):  # module:name
+            jax.clear_caches()
 
 
 def complain(message: str, status: int) -> int:

@@ -147,6 +147,15 @@ def print_verdicts(
         console.print(f"{name}: {states[folder]}", soft_wrap=True)
 
 
+def require_answers(runs: Sequence[Run], **flags: Any) -> None:
+    """Call :func:`.questions.require_answers`, and load equal data only once."""
+    from bagua_jax import processes
+    from bagua_jax.experiments.runs._training import questions
+
+    ordered = sorted(runs, key=_by_data)
+    processes.from_first(lambda: questions.require_answers(ordered, **flags), RunError)
+
+
 def replace_old_runs(
     runs: Sequence[Run], console, *, overwrite: bool, reuse: bool
 ) -> list[Run]:

@@ -118,14 +118,12 @@ def gather(
                 continue
             algorithm = found.run.algorithm
             expected = catalog.written_out(now.get(algorithm.label, algorithm), config)
-            expected = folders.find(expected, folder)  # with the defaults that it had
         except (ConfigError, RunError) as error:
             left_out.append(LeftOut(folder.name, f"it cannot be compared: {error}"))
             continue
         because = _describe_differences(found.run, expected)
         if not because and task:
-            change = sameness.changes(found.run, task)
-            because = change and f"{change} after it began"
+            because = sameness.changes(found.run, task)
         same = [r for r in results if r.run.label == algorithm.label]
         if not because and same:
             because = "another run has the same label, and the config names neither"

@@ -24,6 +24,7 @@ class Origin:
         loading: the times between which the task was loaded, in seconds since 1970.
         mixed: what had changed when the run was continued all the same.
         warnings: sentences that go with its results.
+        test: fingerprint of the test data alone.
         values: digests of settings, which only version 0.10 wrote and compared.
     """
 
@@ -33,6 +34,7 @@ class Origin:
     loading: tuple[float, float]
     mixed: str = ""
     warnings: tuple[str, ...] = ()
+    test: tuple[str, float, float] | None = None
     values: dict[str, str] = dataclasses.field(default_factory=dict)
 
 

@@ -30,8 +30,6 @@ class Trace:
             is opaque.
         coarse: of task, method and data, without the last bits of float64. Traces of
             versions before 0.13 lack it.
-        earlier_states: what ``state`` may have been before 0.13, when placeholders had
-            other shapes. It is not stored.
     """
 
     task: str
@@ -49,7 +47,6 @@ class Trace:
     arguments: str = ""
     variables: str = ""
     coarse: str = ""
-    earlier_states: tuple[str, ...] = dataclasses.field(default=(), compare=False)
 
     def differences(self, other: "Trace") -> tuple[Part, ...]:
         """Name the parts that differ, but not those that only follow from another."""

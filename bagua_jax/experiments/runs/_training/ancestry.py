@@ -7,7 +7,7 @@ any algorithm, and continues with that run's next batch; the counter starts agai
 
 The earlier run, its step and its number of workers are recorded in the new run's
 summary, and in ``ancestry.json`` in the new run's folder. The new run's records number
-its own steps, from 0.
+its own steps, from 0. Its data have the ancestor's seed: :mod:`.._files.splits`.
 """
 
 import dataclasses
@@ -26,11 +26,11 @@ from jax.tree_util import keystr
 from bagua_jax import Workers, processes, resize
 from bagua_jax._internal import warning
 from bagua_jax._internal.old_versions import layouts
+from bagua_jax.experiments._data import inputs
 from bagua_jax.experiments.config import (
     Run,
     _building,
     _keywords,
-    _paths,
     _server,
     catalog,
     optimizers,
@@ -45,19 +45,21 @@ from bagua_jax.experiments.runs._files import (
     checkpoint,
     folders,
     integrity,
+    meanings,
     migrations,
-    old_names,
+    origin,
+    splits,
 )
-from bagua_jax.experiments.runs._training import devices, float64, inherited
+from bagua_jax.experiments.runs._training import devices, float64, inherited, sources
 from bagua_jax.experiments.runs._training.program import (
     TrainState,
     functions,
     initial_params,
 )
-from bagua_jax.experiments.tasks import Task
+from bagua_jax.experiments.tasks import Task, _fingerprint
 from bagua_jax.saving import difference, from_arrays, to_arrays
 
-_ANCESTRY_FILE = "ancestry.json"
+folder_of = splits.ancestor_of
 
 
 class Ancestor(NamedTuple):
@@ -137,13 +139,11 @@ def _write_record(run: Run, ancestor: Ancestor) -> int:
     ancestors = [*read(ancestor.folder, source.key), own]
     counter = _counter(source) + ancestor.step if run.resume_from else 0
     mark = _mark(ancestor.folder, ancestor.step)
-    integrity.write_document(
-        run.folder / _ANCESTRY_FILE,
-        {"ancestors": ancestors, "counter": counter, "mark": mark},
-        run.key,
-    )
     if run.resume_from:
-        _warn_of_the_rate(run, source, counter)
+        _check_the_rate(run, source, counter)
+    record = {"ancestors": ancestors, "counter": counter, "mark": mark}
+    record[splits.SEED] = splits.seed_of(run)
+    integrity.write_document(run.folder / splits.ANCESTRY, record, run.key)
     return ancestor.step
 
 
@@ -164,7 +164,7 @@ def changes(run: Run) -> str:
     folder = folder_of(run)
     if folder is None:
         return ""
-    record = integrity.glance(run.folder / _ANCESTRY_FILE)
+    record = integrity.glance(run.folder / splits.ANCESTRY)
     if not (mark := record.get("mark")):
         return ""
     if _mark(folder, record["ancestors"][-1]["step"]) == mark:
@@ -194,8 +194,8 @@ def _counter(run: Run) -> int:
     return record.get("counter", steps)
 
 
-def _warn_of_the_rate(run: Run, source: Run, counter: int) -> None:
-    """Warn if a resumed run's schedule has ended, or differs from its ancestor's."""
+def _check_the_rate(run: Run, source: Run, counter: int) -> None:
+    """Refuse a schedule that has ended; warn if it ends early, or is stretched."""
     planned, total = _counter(source) + source.steps, counter + run.steps
     counts = np.unique(np.linspace(counter, total - 1, 200).astype(np.int32))
     before, now = (
@@ -205,12 +205,17 @@ def _warn_of_the_rate(run: Run, source: Run, counter: int) -> None:
     if not callable(now):
         return
     rates = np.asarray(jax.vmap(now)(counts))
+    cure = "Use a longer schedule, or --start-from, which begins it again."
+    if not rates.any():
+        raise RunError(
+            f"resume_from: the schedule continues after step {counter:,}, where its "
+            f"learning rate is 0, so the run would learn nothing. {cure}"
+        )
     if not rates[-2:].any():
-        zero = counts[np.flatnonzero(rates)[-1] + 1] if rates.any() else counter
+        zero = counts[np.flatnonzero(rates)[-1] + 1]
         warning.warn(
             f"resume_from: the schedule continues after step {counter:,}, and its "
-            f"learning rate is 0 from step {zero + 1:,} to {total:,}. Use a longer "
-            "schedule, or --start-from, which begins it again."
+            f"learning rate is 0 from step {zero + 1:,} to {total:,}. {cure}"
         )
     elif callable(before) and catalog.learning_rate(source) == catalog.learning_rate(
         run
@@ -340,10 +345,10 @@ def _in_units_of(run: Run, ancestor: Ancestor, task: Task) -> Ancestor:
         for name in fields:
             arrays = migrations.scaled(arrays, paths.get(name, []), new / old)
             if name not in paths and new != old:
-                warning.warn(
-                    f"resume_from: scaled_by_rate names {name!r}, and the state of "
-                    f"{run.algorithm.name} has no such field, so it keeps the old "
-                    "rate. Make the state a NamedTuple or a dict."
+                raise ValueError(
+                    f"scaled_by_rate names {name!r}, and the state of "
+                    f"{run.algorithm.name} has no such field to scale to the new "
+                    "rate. Make the state a NamedTuple or a dict"
                 )
     return ancestor._replace(arrays=arrays)
 
@@ -485,10 +490,34 @@ def _field_name(run: Run) -> str:
     return "start_from" if run.start_from else "resume_from"
 
 
-def folder_of(run: Run) -> Path | None:
-    """Return the folder of a run's ancestor, if it has one."""
-    written = run.start_from or run.resume_from
-    return old_names.resolve(Path(_paths.expand(written))) if written else None
+def leak(run: Run, task: Task) -> str:
+    """Say why a run could test on samples that its ancestor was trained on, if so."""
+    folder = folder_of(run)
+    if not (stored := folder and folders.read_run(folder)):
+        return ""
+    source = stored.run
+    then = sources.stored(source) or {}
+    # Another task on other files is a fine-tuning, whose data are meant to differ.
+    shared = then.keys() & sources.current(run, task).keys()
+    files = [x for x in shared if not (sources.is_code(x) or "tokenizer" in x)]
+    if source.task != run.task and not files:
+        return ""
+    if begun := origin.read(source.folder):
+        made = inputs.of(source, task)  # the data may depend on the workers
+        is_same = _fingerprint.are_equal(begun.data, made.fingerprint) or (
+            begun.test and _fingerprint.are_equal(begun.test, made.test_fingerprint)
+        )
+        inputs.of(run, task)  # the task may keep statistics of its last data
+    else:
+        is_same = all(map(sources.is_code, sources.edited(then)))
+    if is_same:
+        return ""
+    return (
+        f"{_field_name(run)}: the task's data are not those of {folder}, so the new "
+        "test set may hold samples that the model was trained on. Restore the data, "
+        "and give every split a seed; or keep the test set in a file of its own, and "
+        "train the ancestor again. If no test sample is in the old data, add --reuse"
+    )
 
 
 def find(run: Run) -> Ancestor:
@@ -503,8 +532,10 @@ def find(run: Run) -> Ancestor:
             "runs/EXPERIMENT/LABEL-HASH-sSEED."
         )
     own = stored.run
+    # A task's default may have changed; `leak` compares the data.
+    is_same_task = own.task in [x.task for x in meanings.earlier(run, folder)]
     for what, flag, there, here in (
-        ("task", "task", own.task, run.task),
+        ("task", "task", own.task, own.task if is_same_task else run.task),
         ("algorithm", "algorithms", own.algorithm.name, run.algorithm.name),
         *[("precision", "compute", own.compute, run.compute)]
         * ("float64" in (own.compute, run.compute)),
@@ -517,12 +548,6 @@ def find(run: Run) -> Ancestor:
             )
     if run.resume_from:
         require_same_rounds(own, run, folder)
-    if own.seed != run.seed:
-        warning.warn(
-            f"{field}: {folder} has seed {own.seed}, and this run {run.seed}. If "
-            "the seed splits the task's data, the model has seen test samples. Use "
-            f"--seed {own.seed}."
-        )
     try:
         return Ancestor(folder, own, *checkpoint.newest(folder / "checkpoints"))
     except RunError as error:
@@ -544,7 +569,7 @@ def read(folder: Path, name: str) -> list[dict[str, Any]]:
 
 def _record(folder: Path, name: str) -> dict[str, Any]:
     try:
-        found = integrity.read_document(folder / _ANCESTRY_FILE, name)
+        found = integrity.read_document(folder / splits.ANCESTRY, name)
     except RunError as error:
         raise RunError(f"{error}. {AGAIN}") from None
     return found.value if found else {}

@@ -165,7 +165,6 @@ def _program(
             setting=setting,
             inputs=shapes,
             state=_layout(placeholders.emptied(state)),
-            earlier_states=tuple(map(_layout, placeholders.for_each_width(state))),
             outline=evaluation,
             coarse=digests.of_values(model.coarse, method.coarse),
             opaque=sorted(model.opaque | method.opaque),

@@ -464,7 +464,7 @@ MUTATIONS = {
     ),
     "controls in the old unit": Mutation(
         "SCAFFOLD's controls of 0.6 are not converted",
-        "bagua_jax/experiments/runs/_files/migrations.py",
+        "bagua_jax/_internal/old_versions/runs/checkpoints.py",
         "1 / rate if rate else 0.0",
         "1.0",
         "tests/compatibility/test_sampled_runs.py -k 'scaffold_cosine and inside'",

@@ -24,7 +24,8 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from bagua_jax import processes
-from bagua_jax._internal.system import durable, extras, nfs
+from bagua_jax._internal.old_versions.runs import orbax_files
+from bagua_jax._internal.system import durable, nfs
 from bagua_jax.processes import _shared_folder
 
 __all__ = ["Shard", "Stored", "find", "join", "place_like", "read", "write"]
@@ -158,8 +159,8 @@ def find(folder: Path) -> dict[str, Stored]:
         ValueError, ImportError: as :func:`read`.
     """
     nfs.refresh(folder)
-    if (folder / "manifest.ocdbt").exists():
-        return _list_orbax_arrays(folder)
+    if (older := orbax_files.find(folder)) is not None:
+        return {name: Stored(*array) for name, array in older.items()}
     files = sorted(x for x in folder.glob("*") if _FILE_NAME.fullmatch(x.name))
     found: dict[str, dict[str, Any]] = {}
     count = int(files[0].stem.rpartition("-")[2]) if files else 1
@@ -229,26 +230,3 @@ def _relative_slices(bounds: Sequence[tuple[int, int]], origin: Sequence[int]) -
         slice(low - at, high - at)
         for (low, high), at in zip(bounds, origin, strict=True)
     )
-
-
-def _list_orbax_arrays(folder: Path) -> dict[str, Stored]:
-    """List the arrays of a checkpoint that orbax wrote."""
-    try:
-        import tensorstore
-    except ModuleNotFoundError as error:
-        reason = extras.missing(error, f"{folder}, which an earlier version wrote,")
-        raise ModuleNotFoundError(reason, name=error.name) from None
-    files = {"driver": "ocdbt", "base": f"file://{folder.absolute()}/"}
-    names = tensorstore.KvStore.open(files).result().list().result()
-    found = {}
-    for name in names:
-        name, slash, end = name.decode().rpartition("/")
-        if slash and end == ".zarray":
-            store = {"driver": "zarr", "kvstore": files | {"path": f"{name}/"}}
-            array = tensorstore.open(store, open=True).result()
-            found[name] = Stored(
-                array.shape,
-                array.dtype.numpy_dtype,
-                lambda index, array=array: array[index].read().result(),
-            )
-    return found

@@ -1,4 +1,4 @@
-"""Scripts name the folders of their runs, so these names stay."""
+"""Stored configs and scripts name the folders of runs, so these names resolve."""
 
 import dataclasses
 import json
@@ -9,8 +9,9 @@ from compatibility import folder_names
 from releases import LAST_RELEASE
 
 from bagua_jax import experiments
+from bagua_jax._internal.old_versions.runs import names
+from bagua_jax._internal.old_versions.runs.meanings import DEFAULTS
 from bagua_jax.experiments import cli
-from bagua_jax.experiments.config._hashing import folder_name
 
 LAST, OF_0_8 = (
     json.loads((Path(__file__).parent / release / folder_names.FILE).read_bytes())
@@ -19,12 +20,14 @@ LAST, OF_0_8 = (
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # advice on some of the settings
-@pytest.mark.parametrize("source", LAST)
-def test_shipped_configs_and_all_algorithms_keep_their_folders(source):
-    runs = folder_names.runs_of(source)
-    assert {*LAST[source].split()} <= {run.folder.name for run in runs}
-    earlier = {folder_name(run.label, run.identity, of_0_8=True) for run in runs}
-    assert {*OF_0_8.get(source, "").split()} <= earlier
+@pytest.mark.parametrize("source", [x for x in LAST if x.startswith("{")])
+def test_an_algorithm_with_the_same_defaults_keeps_its_folder(source):
+    (run,) = folder_names.runs_of(source)
+    changed = {x.function for x in DEFAULTS if x.changed_in == "0.17"}
+    if run.algorithm.name not in changed:
+        assert run.folder.name == LAST[source]
+        found = names.of_all_versions(run.label, run.identity)
+        assert OF_0_8.get(source, run.folder.name) in found
 
 
 @pytest.mark.parametrize("value", [None, 0])
@@ -42,7 +45,7 @@ def test_commands_find_a_run_by_the_names_of_both_versions(tmp_path, monkeypatch
     run = "run quadratic --workers 2 --steps 20 --no-figures --algorithms".split()
     of_0_8 = Path("runs/quadratic/bytegrad-55f9797e-s0")
     of_0_9 = Path("runs/quadratic/bytegrad-e199fcd0-s0")
-    assert cli.main([*run, "bytegrad"]) == 0
+    assert cli.main([*run, "{name: bytegrad, block: null}"]) == 0
     for stored, named in (of_0_9, of_0_8), (of_0_8, of_0_9):
         assert [x.folder for x in experiments.load(named)] == [stored]
         assert cli.main([*run, "gradient_allreduce", "--start-from", str(named)]) == 0

@@ -5,11 +5,13 @@ import shutil
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 from compatibility import meanings, stored_runs
 from compatibility.stored_runs import numbers
 
 from bagua_jax import experiments
+from bagua_jax._internal.old_versions.runs import checkpoints
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import cli, config
 from bagua_jax.experiments.runs._files import integrity
@@ -26,11 +28,11 @@ def run(tmp_path, monkeypatch, capsys, devices):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
 
-    def run(name: str, output: str, *flags: str, command: str = "run") -> str:
+    def run(name: str, output: str, *flags: str, command: str = "run", status=0) -> str:
         flags += ("--no-figures",) if command == "run" else ()
-        status = cli.main([command, f"{name}.yaml", "--output", output, *flags])
+        found = cli.main([command, f"{name}.yaml", "--output", output, *flags])
         said = " ".join(" ".join(capsys.readouterr()).split())
-        assert status == 0, said
+        assert found == status, said
         return said
 
     known = {*REGISTRY}
@@ -54,12 +56,68 @@ def run(tmp_path, monkeypatch, capsys, devices):
 )
 def test_a_run_goes_on_as_its_last_version_did(run, output, name):
     (then,) = experiments.load(Path(output, name))
+    if name == "codec":  # its argument got an object, although it has no type
+        meanings.interrupt(then.folder, 12)
+        assert "codec: Compressor" in run(name, output, "--reuse", status=1)
+        code = Path("untyped.py").read_text()
+        typed = code.replace("codec=None", "codec: compressors.Compressor = None")
+        Path("untyped.py").write_text(typed)
+        del sys.modules["untyped"]
+        run(name, output, "--reuse")
     for stop in 8, 12:  # this version writes the second checkpoint
         meanings.interrupt(then.folder, stop)
-        assert f"continues after step {stop}" in run(name, output)
+        assert f"continues after step {stop}" in run(name, output, "--reuse")
         (now,) = experiments.load(Path(output, name))
         assert numbers(now) == pytest.approx(numbers(then), rel=1e-4, abs=1e-6)
         assert now.settings == then.settings
+
+
+def test_a_server_that_a_later_version_gave_to_such_a_run_is_taken_out(tmp_path):
+    seal = {"identity": {"participation": 1.0}, "seal": {"format": 6}}
+    (tmp_path / "seal.json").write_text(json.dumps(seal))
+    model = np.array([[1.0, 2.0]])
+    stored = {".params": model, ".count": np.full(3, 7), ".server[0]": model[0]}
+    like = {".params": np.zeros((3, 2)), ".count": np.int32(0)}
+    found = checkpoints.in_layout_of(like, stored, tmp_path)
+    np.testing.assert_equal(found, {".params": model.repeat(3, 0), ".count": 7})
+
+
+@pytest.mark.parametrize(
+    ("name", "stored", "meant"),
+    [
+        ("ef21", "blockwise", "blockwise(keep_zero=False)"),
+        ("ef21", "blockwise(4,keep_zero=true)", "blockwise(4,keep_zero=true)"),
+        ("ef21", "hadamard(blockwise(4))", "hadamard(blockwise(4, keep_zero=False))"),
+        ("ef21", "chain(topk, sign)", "chain(topk, sign)"),
+        ("ef21", "chain", "chain(quantizer=blockwise(keep_zero=False))"),
+        (
+            "ef21",
+            'chain(topk, "blockwise")',
+            'chain(topk, "blockwise(keep_zero=False)")',
+        ),
+        (
+            "ef21",
+            "hadamard({name: blockwise})",
+            "hadamard({name: blockwise, keep_zero: False})",
+        ),
+        (
+            "ef21",
+            {"name": "chain"},
+            {"name": "chain", "quantizer": "blockwise(keep_zero=False)"},
+        ),
+        ("diana", "randk(0.2)", "randk(0.2, mask=shared)"),
+        ("diana", "randk(0.2, private)", "randk(0.2, private)"),
+        ("ef21", "mine:blockwise(4)", "mine:blockwise(4)"),
+    ],
+)
+def test_a_stored_compressor_keeps_its_defaults(tmp_path, name, stored, meant):
+    fields = {"experiment": "e", "task": "quadratic"}
+    text = json.dumps(fields | {"algorithms": [{"name": name, "compressor": stored}]})
+    path = tmp_path / "config.yaml"
+    (tmp_path / "metrics.jsonl").touch()
+    for version, number, expected in ("0.16.0", 6, meant), ("0.17.0", 7, stored):
+        path.write_text(f"{text}\n# bagua-jax {version}, format {number}, run a\n")
+        assert config.load_run(path).algorithm.arguments["compressor"] == expected
 
 
 def test_a_run_names_the_rule_that_trained_it(run):
@@ -74,7 +132,7 @@ def test_a_config_that_names_a_rule_gets_that_rule(run):
     for is_revised in False, True:
         fields["algorithms"][0]["revise_variance"] = is_revised
         Path("variance.yaml").write_text(json.dumps(fields))
-        assert ("finished before" in run("variance", "opened")) != is_revised
+        assert ("finished before" in run("variance", "opened", "--reuse")) != is_revised
     ends = {x.settings[RULE]: numbers(x) for x in experiments.load("opened/variance")}
     assert ends[True] != pytest.approx(ends[False], rel=0.1)
 

@@ -49,9 +49,8 @@ def test_a_run_continues_and_repeats_with_its_numbers(unpacked, capsys, name):
     (then.folder / "summary.json").unlink()
     shutil.rmtree(then.folder / "checkpoints" / str(STEPS))
     for output in "runs", "again":
-        assert (
-            cli.main(["run", f"{name}.yaml", "--no-figures", "--output", output]) == 0
-        )
+        flags = "--no-figures", "--reuse", "--output", output
+        assert cli.main(["run", f"{name}.yaml", *flags]) == 0
         assert ("continues after" in capsys.readouterr().out) == (output == "runs")
         (now,) = experiments.load(Path(output, name))
         assert now.folder.name == then.folder.name

@@ -28,7 +28,7 @@ def test_a_run_continues_to_its_numbers(release, place, tmp_path, monkeypatch, d
     for run in then:
         (run / "summary.json").unlink()
 
-    assert cli.main([*places.COMMANDS[place], "--experiment", place]) == 0
+    assert cli.main([*places.COMMANDS[place], "--experiment", place, "--reuse"]) == 0
 
     now = {run.folder: stored_runs.numbers(run) for run in experiments.load(folder)}
     assert now.keys() == then.keys()

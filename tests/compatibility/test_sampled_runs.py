@@ -35,11 +35,11 @@ def run(request, tmp_path, capsys, devices, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
 
-    def run(name: str, *flags: str) -> str:
+    def run(name: str, *flags: str, status: int = 0) -> str:
         with jax.numpy_rank_promotion("allow"):  # as outside of tests
-            status = cli.main(["run", f"{name}.yaml", "--no-figures", *flags])
+            found = cli.main(["run", f"{name}.yaml", "--no-figures", *flags])
         said = " ".join(" ".join(capsys.readouterr()).split())
-        assert status == 0 and "Traceback" not in said, said
+        assert found == status and "Traceback" not in said, said
         return said
 
     yield run
@@ -72,7 +72,7 @@ def test_an_interrupted_run_of_0_7_continues(run, name):
     train_then, test_then = curves(name)
     interrupt(name, stop := STOPS["inside_a_round"])
     unit = "round" if name.startswith("epochs") else "step"
-    assert f"continues after {unit} {stop}" in run(name)
+    assert f"continues after {unit} {stop}" in run(name, "--reuse")
     train, test = curves(name)
     np.testing.assert_allclose(train + test, train_then + test_then, rtol=1e-4)
 
@@ -81,7 +81,7 @@ def test_an_interrupted_run_of_0_7_continues(run, name):
 def test_finished_runs_are_not_repeated(run):
     for name in RUNS:
         then = curves(name)
-        assert "finished before" in run(name)
+        assert "finished before" in run(name, "--reuse")
         assert curves(name) == then
 
 
@@ -91,7 +91,7 @@ def test_finished_runs_are_not_repeated(run):
 def test_an_interrupted_run_continues(run, name, stop):
     train_then, test_then = curves(name)
     interrupt(name, stop)
-    assert f"continues after step {stop}" in run(name)
+    assert f"continues after step {stop}" in run(name, "--reuse")
     train, test = curves(name)
     assert train[:stop] == train_then[:stop]
     # The first loss depends only on the stored models, so no correction changes it.
@@ -116,8 +116,12 @@ def test_a_new_run_starts_from_a_stored_one(run, name):
 
 @pytest.mark.release_except("batch_norm_gradients")
 @pytest.mark.parametrize("name", OTHER_EVALUATION)
-def test_runs_that_this_version_corrects_are_named_until_they_are_repeated(run, name):
+def test_runs_that_this_version_corrects_are_refused_until_they_are_repeated(run, name):
     warnings.simplefilter("default", UserWarning)
-    assert "version 0.6.0 began runs with" in run(name)
+    then = curves(name)
+    for _ in range(2):
+        assert "version 0.6.0 began runs with" in run(name, status=1)
+    assert "version 0.6.0 began runs with" in run(name, "--reuse")
     run(name, "--overwrite")
+    assert curves(f"{name}/replaced") == then
     assert "began runs with" not in run(name)

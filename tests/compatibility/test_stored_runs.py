@@ -48,12 +48,12 @@ class Runs:
         (top / "config.yaml").write_text(yaml.safe_dump(stored_runs.CONFIG))
         self.ends = json.loads((self.folder / "ends.json").read_text())
 
-    def give(self, *words: str) -> str:
+    def give(self, *words: str, status: int = 0) -> str:
         """Run a command, and return its output."""
         self._capsys.readouterr()
-        status = cli.main([*words])
+        found = cli.main([*words])
         said = " ".join(" ".join(self._capsys.readouterr()).split())
-        assert status == 0 and "Traceback" not in said, said
+        assert found == status and "Traceback" not in said, said
         return said
 
     def run(self, *flags: str, command: str = "run") -> str:
@@ -180,7 +180,7 @@ def test_a_new_argument_does_not_change_which_run_a_folder_holds(runs, monkeypat
     assert "finished before" in runs.run("--algorithms", "slowmo")
     said = runs.run("--algorithms", "bytegrad", "--checkpoint-every", "1000")
     assert "continues after step" in said
-    assert "finished before" in runs.run("--algorithms", "bytegrad")
+    assert "finished before" in runs.run("--algorithms", "bytegrad", "--reuse")
     assert runs.names() == before
 
 
@@ -226,8 +226,9 @@ class Defaults:
 
     give = Runs.give
 
-    def run(self, *flags: str) -> str:
-        return self.give("run", "config.yaml", "--algorithms", self.name, *flags)
+    def run(self, *flags: str, status: int = 0) -> str:
+        words = "run", "config.yaml", "--algorithms", self.name, *flags
+        return self.give(*words, status=status)
 
     def ends(self) -> dict[Path, float]:
         found = self.folder.parent.glob(f"{self.name}-*/summary.json")
@@ -263,15 +264,15 @@ def test_the_command_keeps_the_default_that_a_run_began_with(defaults, state):
         (defaults.folder / "summary.json").unlink()
         assert "continues after step 6" in defaults.run("--no-figures")
     for _ in range(2):  # the first command has written the config in today's format
-        said = defaults.run("--no-figures")
+        assert "an earlier version's default" in defaults.run(status=1)
+        said = defaults.run("--no-figures", "--reuse")
         assert "finished before" in said and "an earlier version began" in said
-    assert "not compared" not in said  # the config's other runs are found, too
     assert defaults.ends() == {defaults.folder: pytest.approx(defaults.end, rel=1e-5)}
 
 
 @pytest.mark.parametrize("defaults", [("b324867", "signum")], indirect=True)
 def test_a_config_that_sets_the_new_default_gets_a_run_of_its_own(defaults):
-    assert "it keeps ties: positive" in defaults.run("--no-figures")
+    assert "write ties: positive" in defaults.run(status=1)
     config = yaml.safe_load((defaults.top / "config.yaml").read_text())
     for algorithm in config["algorithms"]:
         algorithm |= {"ties": "alternate"} if algorithm["name"] == "signum" else {}
@@ -280,6 +281,17 @@ def test_a_config_that_sets_the_new_default_gets_a_run_of_its_own(defaults):
     ends = defaults.ends()
     assert ends.pop(defaults.folder) == defaults.end
     assert len(ends) == 1 and abs(ends.popitem()[1] - defaults.end) > 1e-3
+
+
+@pytest.mark.parametrize("runs", ["7a456a10"], indirect=True)
+def test_a_config_that_states_the_old_default_finds_its_run(runs):
+    flags = "--checkpoint-every", "1000", "--algorithms"
+    assert "it keeps block: null" in runs.run(*flags, "bytegrad")
+    before = runs.names()
+    entry = "{name: bytegrad, error_feedback: both, block: null}"
+    said = runs.run(*flags, entry)
+    assert "finished before" in said and "earlier version" not in said
+    assert runs.names() == before
 
 
 @pytest.mark.parametrize("defaults", [("b324867", "signum")], indirect=True)
@@ -307,6 +319,14 @@ def test_all_processes_of_a_launch_keep_the_earlier_default(defaults):
     shutil.rmtree(folder / "checkpoints/12")
     stored = integrity.read_text(folder / "config.yaml")
     integrity.write_text(folder / "config.yaml", re.sub(" *ties: .*\n", "", stored))
+    began = integrity.glance(defaults.folder / "environment.json")
+    folders.write_json(folder / "environment.json", began)
+    path = folder / "config.yaml"
+    unstamped = re.sub("# bagua-jax .*\n", "", integrity.read_text(path))
+    stamp = f"# bagua-jax 0.2.0, format 2, run {folders.read_run(folder).run.key}\n"
+    integrity.write_text(path, unstamped + stamp)
+    shutil.rmtree(defaults.folder)
+    del ends[defaults.folder]
     config.write_text(text)
     defaults.give(*launch, "--no-figures")
     assert "an earlier version began" in (folder / "log.txt").read_text()

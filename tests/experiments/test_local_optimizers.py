@@ -13,9 +13,10 @@ from any_optimizer import ALGORITHMS, OPTIMIZERS, START, N
 
 import bagua_jax
 from bagua_jax import Workers, algorithms, experiments
+from bagua_jax._internal.old_versions.runs import checkpoints
 from bagua_jax.experiments import config
 from bagua_jax.experiments.config import catalog, optimizers
-from bagua_jax.experiments.runs._files import checkpoint, migrations
+from bagua_jax.experiments.runs._files import checkpoint
 from bagua_jax.experiments.runs._training.step import functions
 
 pytestmark = pytest.mark.filterwarnings("ignore:`optimistic_adam` is deprecated")
@@ -99,10 +100,10 @@ def test_only_leaves_that_come_to_differ_get_a_row_for_each_worker():
     assert adam.count == exchange.count == shared
 
 
-def test_a_counter_that_was_stored_once_is_given_to_each_worker():
+def test_a_counter_that_was_stored_once_is_given_to_each_worker(tmp_path):
     stored = {".opt_state[0].count": np.int32(5), ".opt_state[1].count": np.int32(6)}
     like = stored | {".opt_state[0].count": np.zeros(2, np.int32)}
-    found = migrations.with_own_counters(stored, like)
+    found = checkpoints.in_layout_of(like, stored, tmp_path)
     assert [x.tolist() for x in found.values()] == [[5, 5], 6]
 
 

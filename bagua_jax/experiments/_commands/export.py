@@ -13,7 +13,7 @@ from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._files.folders import SUMMARY, holding
 
 if TYPE_CHECKING:
-    from bagua_jax.experiments.runs._files.migrations import Arrays
+    from bagua_jax.experiments.runs._files.checkpoint import Arrays
 
 
 @dataclass(frozen=True)

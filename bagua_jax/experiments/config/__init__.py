@@ -3,6 +3,7 @@
 Nothing here imports jax: the command line reads a config before jax starts.
 """
 
+from bagua_jax._internal.old_versions.runs.names import key_of
 from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._experiment import (
     ExperimentConfig,
@@ -18,7 +19,6 @@ from bagua_jax.experiments.config._files import (
     parse_experiment,
     shipped,
 )
-from bagua_jax.experiments.config._hashing import key_of
 from bagua_jax.experiments.config._methods import (
     AlgorithmConfig,
     OptimizerConfig,

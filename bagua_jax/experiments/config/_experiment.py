@@ -11,11 +11,11 @@ from typing import Annotated, Any
 from tyro.conf import Suppress
 from tyro.constructors import PrimitiveConstructorSpec
 
+from bagua_jax._internal.old_versions.runs.names import folder_name, hashed, key_of
 from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._fields import (
     Default,
 )
-from bagua_jax.experiments.config._hashing import folder_name, hashed, key_of
 from bagua_jax.experiments.config._methods import (
     AlgorithmConfig,
     OptimizerConfig,
@@ -222,7 +222,7 @@ class Run(Conditions):
         The hash does not include the seed, so runs that differ only in their seed sort
         together.
         """
-        name = folder_name(self.label, self.identity)
+        name = folder_name(self.label, hashed(self.identity))
         return Path(self.output) / self.experiment / name
 
     def stored_in(self, folder: Path, key: str) -> "Run":

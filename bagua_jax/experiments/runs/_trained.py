@@ -20,6 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.tree_util import keystr
 
+from bagua_jax._internal.old_versions.runs import format_1
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import RunError
@@ -28,10 +29,10 @@ from bagua_jax.experiments.runs._asynchronous import results
 from bagua_jax.experiments.runs._files import (
     checkpoint,
     encodings,
-    format_1,
+    sealing,
     splits,
 )
-from bagua_jax.experiments.runs._files.migrations import Arrays
+from bagua_jax.experiments.runs._files.checkpoint import Arrays
 from bagua_jax.experiments.tasks._table_features import Encoding, encoding_of
 
 _KEY = r"""\[(\d+|'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")\]"""
@@ -123,9 +124,9 @@ class Trained:
     def _of_asynchronous_workers(self, folder: Path) -> tuple[Arrays, Arrays]:
         """Average the last records; they are flat vectors, so this needs the task."""
         with tempfile.TemporaryDirectory() as scratch:
-            if format_1.is_older(folder):  # reading must not change the run
+            if format_1.is_in(folder):  # reading must not change the run
                 folder = shutil.copytree(folder, Path(scratch, folder.name))
-                format_1.seal(self.run, folder)
+                sealing.seal(self.run, folder)
             params, state = results.last_models(self.run, self._task(), folder)
         return _mean(_by_path(params)), _mean(_by_path(state))
 

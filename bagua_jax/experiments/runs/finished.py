@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
+from bagua_jax._internal.old_versions.runs import format_1
 from bagua_jax._internal.system import extras, local_folders, redaction
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run, _keywords
@@ -14,7 +15,6 @@ from bagua_jax.experiments.config.messages import RunError, unknown
 from bagua_jax.experiments.runs import _fields, _series, _undefined
 from bagua_jax.experiments.runs._accounting.base import FROM_FILE
 from bagua_jax.experiments.runs._files import (
-    format_1,
     integrity,
     old_names,
 )
@@ -246,8 +246,8 @@ def read_as(run: Run, folder: Path) -> Finished | None:
     Raises:
         RunError: if the folder belongs to another run, or a file is damaged.
     """
-    if format_1.is_older(folder):
-        summary, journals = format_1.read(run, folder)
+    if format_1.is_in(folder):
+        summary, journals = format_1.read(folder, run.identity)
     else:
         summary, journals = _read_verified_results(run, folder)
     if summary is None:
@@ -271,18 +271,20 @@ def read_as(run: Run, folder: Path) -> Finished | None:
     return Finished(folder, flat(settings), summary, records, journals[TIMING], run)
 
 
-def _read_verified_results(run: Run, folder: Path) -> format_1.Contents:
+def _read_verified_results(
+    run: Run, folder: Path
+) -> tuple[dict[str, Any] | None, dict[str, list[dict[str, Any]]]]:
     """Read the summary and the records that it was made from."""
     summary = integrity.read_document(folder / SUMMARY, run.key)
     if summary is None:
-        return format_1.Contents(None, {})
+        return None, {}
     journals = {}
     for file, mark in summary.marks.items():
         journal = integrity.read(folder / file, run.key)
         if fault := journal.differ_from(mark):
             raise RunError(fault)
         journals[file] = journal.records[: mark[0]]
-    return format_1.Contents(summary.value, journals)
+    return summary.value, journals
 
 
 def flat(facts: dict[str, Any], above: str = "") -> dict[str, Any]:

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from bagua_jax import wire
+from bagua_jax._internal.old_versions.runs import documents
 from bagua_jax.experiments.config import Conditions, Run
 from bagua_jax.experiments.runs._accounting import _timetable
 from bagua_jax.experiments.runs._accounting.base import PHASES, Total
@@ -98,22 +99,13 @@ class Messages:
             return kinds, _timetable.order_of(table)[:steps]
         facts = self._facts
         warmup = self.warmup_steps
-        every = self._even_period()
+        stated = self._run.algorithm.arguments.get("local_steps")
+        every = documents.even_period(self._summary, stated)
         last = [x | {"weight": every * x["weight"]} for x in facts["collectives"]]
         order = (np.arange(1 - warmup, steps + 1 - warmup) % every == 0).astype(int)
         order[:warmup] = 2
         records = [], last, facts["warmup_collectives"]
         return [Kind(wire.WireCount.from_records(own)) for own in records], order
-
-    def _even_period(self) -> int:
-        """Return the steps between exchanges; runs before 0.11 have no timetable."""
-        if all(x["weight"] >= 1 for x in self._facts["collectives"]):
-            return 1
-        stated = self._run.algorithm.arguments.get("local_steps") or 1
-        rounds = (self._summary.get("rounds") or 0) - self.warmup_steps
-        if rounds <= 0:
-            return stated
-        return max(stated, round((self._summary["steps"] - self.warmup_steps) / rounds))
 
 
 def of(summary: Summary, run: Run | None) -> Messages | None:

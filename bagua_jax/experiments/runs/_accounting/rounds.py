@@ -1,12 +1,11 @@
 """The communication rounds of a finished run."""
 
-import math
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
-from bagua_jax.experiments.config import names
+from bagua_jax._internal.old_versions.runs import documents
 from bagua_jax.experiments.runs._accounting import _origins, _timetable
 from bagua_jax.experiments.runs._accounting.base import FROM_FILE, Stored, Total
 
@@ -65,43 +64,4 @@ def per_step(run: Stored, warmup_steps: int) -> float | None:
             return float(totals[end] - totals[warmup_steps]) / (end - warmup_steps)
     if (total := run.summary.get("rounds")) is not None:
         return (total - warmup_steps) / max(1, run.summary["steps"] - warmup_steps)
-    # The rest is for runs whose summary has no rounds, as before version 0.7.
-    if not names.is_own(name):
-        return _by_arguments(run)
-    period = run.settings.get("algorithm.local_steps")
-    return _by_collectives(run) or (1 / period if period else None)
-
-
-def _by_arguments(run: Stored) -> float | None:
-    def argument(name: str) -> Any:
-        return run.settings.get(f"algorithm.{name}")
-
-    period = argument("local_steps") or 1
-    match argument("name"):
-        case "scaffnew" if argument("probability"):
-            return argument("probability") / period
-        case "streaming_diloco":
-            return min(1, argument("fragments") / period)
-        case "hierarchical_averaging":
-            at = "algorithm.periods."
-            keys = (key for key in run.settings if key.startswith(at))
-            return _of_nested([int(key.removeprefix(at)) for key in keys])
-        case "des_loc":
-            moments = filter(None, map(argument, ("mu_steps", "nu_steps")))
-            return _of_nested([period, *moments])
-        case "zero_one_adam":  # its period grows
-            return None
-    return 1 / period
-
-
-def _of_nested(periods: list[int]) -> float | None:
-    """Return the share of steps that end a period, if the shortest divides all."""
-    return None if any(x % min(periods) for x in periods) else 1 / min(periods)
-
-
-def _by_collectives(run: Stored) -> float | None:
-    """Read how often the collectives run. The records omit which run together."""
-    shares = [x["weight"] for x in (run.summary["wire"] or {}).get("collectives", ())]
-    if max(shares, default=0) >= 1 or math.isclose(sum({*shares}), 1):
-        return 1.0
-    return shares[0] if len(shares) == 1 else None
+    return documents.rounds_per_step(run.summary, run.settings)

@@ -1,14 +1,18 @@
 """All clients of a run: their state between rounds, and in checkpoints."""
 
+from pathlib import Path
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.typing import ArrayLike
 
-from bagua_jax.experiments.runs._federated import older_layout
+from bagua_jax._internal.old_versions.runs import checkpoints
+from bagua_jax.experiments.runs._federated.agreement import average
 from bagua_jax.experiments.runs._federated.parts import (
     Tree,
+    is_key,
     placed,
 )
 from bagua_jax.experiments.runs._federated.roles import (
@@ -18,7 +22,7 @@ from bagua_jax.experiments.runs._federated.roles import (
     RoundState,
 )
 from bagua_jax.experiments.runs._federated.store import Store
-from bagua_jax.experiments.runs._files.migrations import Arrays, Writer
+from bagua_jax.experiments.runs._files.checkpoint import Arrays
 from bagua_jax.experiments.runs._training import devices, stepping
 from bagua_jax.saving import from_arrays, to_arrays
 
@@ -78,8 +82,32 @@ class Population:
             versions=state.versions,
         )
 
+    def _from_rows_for_all(self, arrays: Arrays, step: int) -> Arrays:
+        """Return the arrays of the cohort, and put the clients' rows into the store."""
+        roles, source = self.roles, self.source
+        leaves = [
+            checkpoints.Leaf(
+                x.path, x.role.name, x.like.ndim + is_key(x.like), x.is_param
+            )
+            for x in roles.leaves
+            if x.rows
+        ]
+        arrays, seen, rows_of = checkpoints.of_cohort(
+            arrays,
+            leaves,
+            (source.cohort(earlier)[0] for earlier in range(-source.counter, step)),
+            clients=roles.run.workers,
+            is_inside_a_round=bool(source.cohort(step)[1]),
+            is_hosted=bool(self.store),
+            average=lambda rows: average(jnp.asarray(rows)),
+        )
+        if self.store:
+            own = roles.having(Role.CLIENT, roles.tree)
+            self.store.put(seen, jax.tree.map(lambda leaf: rows_of(leaf.path), own))
+        return arrays
+
     def from_checkpoint(
-        self, arrays: Arrays, step: int, like: RoundState, writer: Writer
+        self, arrays: Arrays, step: int, like: RoundState, checkpoint: Path
     ) -> RoundState:
         """Restore the state and the store from the arrays of a checkpoint.
 
@@ -95,8 +123,10 @@ class Population:
                 raise ValueError(f"it has no {path}")
             return unread.pop(path)
 
-        if older_layout.is_written_by(writer, roles.run):
-            unread = older_layout.convert(arrays, step, roles, self.source, self.store)
+        if checkpoints.has_rows_for_all(
+            checkpoint, needs_server=roles.run._needs_server
+        ):
+            unread = self._from_rows_for_all(arrays, step)
         elif self.store:
             self.store.load(lambda path: read(f".clients{path}"))
         values: dict[str, ArrayLike] = {**to_arrays(like.cohort)}

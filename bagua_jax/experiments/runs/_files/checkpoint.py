@@ -28,10 +28,10 @@ import numpy as np
 
 from bagua_jax import processes
 from bagua_jax._internal.old_versions import formats
+from bagua_jax._internal.old_versions.runs import checkpoints
 from bagua_jax._internal.system import durable, nfs
 from bagua_jax.experiments.config import key_of
 from bagua_jax.experiments.config.messages import AGAIN, RunError
-from bagua_jax.experiments.runs._files import migrations
 from bagua_jax.experiments.runs._files.integrity import (
     Document,
     Mark,
@@ -43,6 +43,9 @@ from bagua_jax.experiments.runs._files.integrity import (
 )
 from bagua_jax.processes import shard_files
 from bagua_jax.saving import difference, from_arrays, to_arrays
+
+Arrays = dict[str, np.ndarray]
+"""The leaves of a train state, by their paths."""
 
 
 @contextlib.contextmanager
@@ -233,7 +236,7 @@ def restore(
     ):
         arrays = _read_arrays(shard_files.read, stored, placed)
     else:  # an earlier version had other fields: convert them in each process's memory
-        whole = migrations.with_own_counters(read_whole(), placed)
+        whole = checkpoints.in_layout_of(placed, read_whole(), stored.parent)
         state = _state_from_arrays(whole, like, stored.parent)
         arrays = {path: _place(x, placed[path]) for path, x in to_arrays(state).items()}
     return step, from_arrays(arrays, like), marks

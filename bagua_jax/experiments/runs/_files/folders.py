@@ -37,9 +37,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import bagua_jax  # loads `processes` on first use, so --help needs no jax
 from bagua_jax._internal import warning
 from bagua_jax._internal.old_versions import formats
+from bagua_jax._internal.old_versions.runs import documents, format_1, names
 from bagua_jax._internal.system import durable, locks, nfs, redaction, stopping
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments.config import Run, _hashing
+from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
 from bagua_jax.experiments.runs._files import integrity, moving
 from bagua_jax.experiments.runs._files.integrity import (
@@ -129,12 +130,12 @@ def read_run(folder: Path) -> Stored | None:
         RunError: if both copies of the config are damaged.
         ConfigError: if this version does not support the config.
     """
-    from bagua_jax.experiments.runs._files import format_1, meanings
+    from bagua_jax.experiments.runs._files import meanings
 
     path, number, stamp, fault = folder / CONFIG, 2, None, ""
     if not path.exists() and not (folder / COPIES / CONFIG).exists():
         return None
-    if format_1.is_older(folder):
+    if format_1.is_in(folder):
         number = 1
         _warn_no_checksums(folder.parent)
     else:
@@ -200,8 +201,8 @@ def find(run: Run, folder: Path | None = None) -> Run:
 
     nfs.refresh(folder or run.folder)
     if folder is None:
-        names = f"{run.label}-{'[0-9a-f]' * 8}-s{run.seed}"
-        places = dict.fromkeys([run.folder, *sorted(run.folder.parent.glob(names))])
+        pattern = f"{run.label}-{'[0-9a-f]' * 8}-s{run.seed}"
+        places = dict.fromkeys([run.folder, *sorted(run.folder.parent.glob(pattern))])
     else:
         run, places = run.stored_in(folder, run.key), [folder]
     accepted = str([*catalog.parameters(run.algorithm.name).values()])
@@ -236,11 +237,8 @@ def _by_name(run: Run, folder: Path) -> Run | None:
         return None
     earlier = meanings.earlier(run, folder)
     for meant in *earlier, run:
-        for of_0_8 in False, True:
-            name = _hashing.folder_name(run.label, meant.identity, of_0_8=of_0_8)
-            if name == folder.name:
-                key = configs.key_of(_hashing.hashed(meant.identity, of_0_8=of_0_8))
-                return (earlier or [run])[0].stored_in(folder, key)
+        if key := names.of_all_versions(run.label, meant.identity).get(folder.name):
+            return (earlier or [run])[0].stored_in(folder, key)
     return None
 
 
@@ -349,7 +347,7 @@ def opened(
             not support.
         OSError: if the folder cannot be written to.
     """
-    from bagua_jax.experiments.runs._files import format_1, meanings
+    from bagua_jax.experiments.runs._files import meanings, sealing
 
     folder = run.folder if folder is None else folder
     durable.make_folders(folder)
@@ -379,8 +377,7 @@ def opened(
             f"an earlier version began this run, so it keeps {kept}. --overwrite "
             "starts it again with today's defaults."
         )
-    if found.number == 1:
-        format_1.seal(run, folder)
+    sealing.seal(run, folder)
     if found.fault:
         log(folder, f"{found.fault}; written again")
     if found.fault or found.number < formats.FORMAT:
@@ -396,19 +393,12 @@ def open_run(run: Run, *, overwrite: bool, folder: Path | None = None) -> Path:
 def as_begun(task: "Task", folder: Path) -> "Task":
     """Return a task as it was defined in the version that started the run.
 
-    Versions that wrote file formats 1 and 2 had neither sample weights nor stacked
-    layers. Their runs continue without both features, because the stored optimizer
-    state does not fit a task that has them.
-
     Args:
         task: task of the run.
         folder: folder of the run.
     """
     nfs.refresh(folder)
-    facts = integrity.glance(folder / "environment.json")
-    if facts and facts.get("format", 2) < 3:
-        return task._replace(weight=None, layers=())
-    return task
+    return task._replace(**documents.parts_of_the_task(folder))
 
 
 def _move_aside(folder: Path) -> Path | None:

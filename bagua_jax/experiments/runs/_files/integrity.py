@@ -19,7 +19,7 @@ Documents
     at its end.
 
 Format 2 wrote no format numbers, and is read in the same way. Format 1 had no
-checksums: :mod:`bagua_jax.experiments.runs._files.format_1` reads it.
+checksums: :mod:`bagua_jax._internal.old_versions.runs.format_1` reads it.
 
 If a process is killed or the power fails, the last line of a journal may be
 incomplete; it is dropped. Everything else counts as damage. The checksums find damage

@@ -5,7 +5,7 @@ import glob
 import re
 from pathlib import Path
 
-from bagua_jax.experiments.config._hashing import folder_name
+from bagua_jax._internal.old_versions.runs import names
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._files import folders
 
@@ -26,8 +26,5 @@ def resolve(path: Path) -> Path:
 def _names_of(folder: Path) -> list[str]:
     with contextlib.suppress(ConfigError, RunError):  # it may be any other run
         if stored := folders.read_run(folder):
-            run = stored.run
-            return [
-                folder_name(run.label, run.identity, of_0_8=x) for x in (False, True)
-            ]
+            return [*names.of_all_versions(stored.run.label, stored.run.identity)]
     return []

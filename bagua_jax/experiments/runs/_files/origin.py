@@ -1,12 +1,13 @@
 """What a run began with, beside its config and its files' digests.
 
-It is stored in ``environment.json``, since file format 6.
+It is stored in ``environment.json``.
 """
 
 import dataclasses
 from pathlib import Path
 
 from bagua_jax._internal.old_versions import formats
+from bagua_jax._internal.old_versions.runs import documents
 from bagua_jax.experiments.runs._files import folders, integrity
 
 KEY = "origin"
@@ -25,7 +26,6 @@ class Origin:
         mixed: what had changed when the run was continued all the same.
         warnings: sentences that go with its results.
         test: fingerprint of the test data alone.
-        values: digests of settings, which only version 0.10 wrote and compared.
     """
 
     precision: dict[str, str]
@@ -35,14 +35,13 @@ class Origin:
     mixed: str = ""
     warnings: tuple[str, ...] = ()
     test: tuple[str, float, float] | None = None
-    values: dict[str, str] = dataclasses.field(default_factory=dict)
 
 
 def read(folder: Path) -> Origin | None:
     """Read the origin of the run in a folder; ``None`` if it is missing or damaged."""
     try:
-        return Origin(**integrity.glance(folder / _FILE)[KEY])
-    except (KeyError, TypeError, NotADirectoryError):
+        return Origin(**documents.origin(integrity.glance(folder / _FILE)[KEY]))
+    except (KeyError, TypeError, ValueError, NotADirectoryError):
         return None
 
 

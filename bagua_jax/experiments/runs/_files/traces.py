@@ -18,18 +18,18 @@ class Trace:
         setting: of the config, without seed and learning rate where they are inputs.
         inputs: of the shapes of a batch and of the test data.
         state: of the shapes in a checkpoint.
-        outline: of the evaluation. In version 0.11 it was of the kinds of operations.
+        outline: of the evaluation.
         opaque: the parts that run on the host, and so are not in the digests.
         versions: those of the libraries that took part, by name.
-        devices: their kind. Version 0.11 added the processor, after a comma.
+        devices: their kind.
         is_sampled: whether ``data`` leaves out some elements.
         turn: how many other programs its process had had for this run, from the same
             files. A script may loop over tasks.
         arguments: of the command line of the script that has its code.
         variables: of the environment variables that such a script names, if some part
             is opaque.
-        coarse: of task, method and data, without the last bits of float64. Traces of
-            versions before 0.13 lack it.
+        coarse: of task, method and data, without the last bits of float64. It may be
+            missing.
     """
 
     task: str
@@ -66,5 +66,5 @@ class Trace:
         """Say why the same code may give other digests now, or return ``""``."""
         if old := [k for k, x in self.versions.items() if now.versions.get(k, x) != x]:
             return f"it began with another version of {', '.join(old)}"
-        kind, present = (x.devices.partition(",")[0] for x in (self, now))
-        return f"it began on other devices ({kind})" if kind != present else ""
+        is_moved = self.devices != now.devices
+        return f"it began on other devices ({self.devices})" if is_moved else ""

@@ -5,13 +5,12 @@ import os
 import shutil
 from pathlib import Path
 
+from bagua_jax._internal.old_versions.runs import documents
 from bagua_jax._internal.system import durable
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._files import checkpoint, folders, integrity, meanings
 from bagua_jax.experiments.runs._files.integrity import COPIES, METRICS, SUMMARY, TIMING
-
-_FIRST_FORMAT = 5  # earlier runs may have no digests, and so pass as unchanged
 
 
 def of(run: Run) -> list[Run]:
@@ -30,12 +29,9 @@ def of(run: Run) -> list[Run]:
     for place in places:
         with contextlib.suppress(ConfigError, RunError, OSError):
             stored = folders.read_run(place)
-            begun_in = integrity.glance(place / "environment.json").get("format", 0)
-            if (
-                stored
-                and begun_in >= _FIRST_FORMAT
-                and meanings.are_same(stored.run, run)
-            ):
+            is_same = stored and meanings.are_same(stored.run, run)
+            # A run without digests would pass as unchanged.
+            if stored and is_same and documents.has_digests(place):
                 twins.append(stored.run)
     return twins
 

@@ -26,6 +26,7 @@ from jax.tree_util import keystr
 from bagua_jax import Workers, processes, resize
 from bagua_jax._internal import warning
 from bagua_jax._internal.old_versions import layouts
+from bagua_jax._internal.old_versions.runs import checkpoints, documents
 from bagua_jax.experiments._data import inputs
 from bagua_jax.experiments.config import (
     Run,
@@ -46,7 +47,6 @@ from bagua_jax.experiments.runs._files import (
     folders,
     integrity,
     meanings,
-    migrations,
     origin,
     splits,
 )
@@ -78,8 +78,8 @@ class Ancestor(NamedTuple):
     arrays: dict[str, Any]
 
     @property
-    def _writer(self) -> migrations.Writer:
-        return migrations.Writer.of(self.folder / "checkpoints" / str(self.step))
+    def _checkpoint(self) -> Path:
+        return self.folder / "checkpoints" / str(self.step)
 
 
 class Before(NamedTuple):
@@ -180,8 +180,8 @@ def changes(run: Run) -> str:
 
 
 def _before(run: Run) -> Before:
-    record = _record(run.folder, run.key)
-    if run.resume_from and record and "counter" not in record:  # it ends as it began
+    record = _completed_record(run)
+    if record.get("counts_from_0"):
         return Before()
     steps = sum(ancestor["step"] for ancestor in record.get("ancestors", []))
     return Before(record.get("counter", 0), steps)
@@ -189,9 +189,32 @@ def _before(run: Run) -> Before:
 
 def _counter(run: Run) -> int:
     """Return the step counter in the state with which a stored run began."""
-    record = _record(run.folder, run.key) if run.resume_from else {}
-    steps = sum(ancestor["step"] for ancestor in record.get("ancestors", []))
-    return record.get("counter", steps)
+    return _completed_record(run).get("counter", 0) if run.resume_from else 0
+
+
+def _completed_record(run: Run) -> dict[str, Any]:
+    record = _record(run.folder, run.key)
+    return documents.ancestry(record, is_resumed=bool(run.resume_from))
+
+
+def to_todays_units(
+    run: Run, step: int, counter: int
+) -> Callable[[checkpoint.Arrays], checkpoint.Arrays] | None:
+    """Return the conversion that a checkpoint needs, for a restart or a descendant.
+
+    Args:
+        run: the run that wrote it, with its folder.
+        step: the step of the checkpoint.
+        counter: the step counter with which the run began.
+    """
+
+    def rate() -> Any:
+        written = catalog.learning_rate(run)
+        return optimizers.rate(written, counter + run.steps, "learning_rate")
+
+    place = run.folder / "checkpoints" / str(step)
+    algorithm = run.identity["algorithm"]
+    return checkpoints.to_todays_units(place, algorithm, rate, counter + step)
 
 
 def _check_the_rate(run: Run, source: Run, counter: int) -> None:
@@ -289,7 +312,9 @@ def convert(
             ancestor = _in_units_of(run, ancestor, task)
             ancestor = _with_hyperparameters_of(before.whole(run), ancestor, task)
         if clients and run.resume_from and _has_same_clients(ancestor.run, run):
-            return clients.from_checkpoint(ancestor.arrays, 0, like, ancestor._writer)
+            return clients.from_checkpoint(
+                ancestor.arrays, 0, like, ancestor._checkpoint
+            )
         if clients and run.resume_from:  # all take part, so they are plain workers
             plain = started(ancestor, before.whole(run), task)
             state = _resumed(ancestor, run, task, plain, before.steps)
@@ -330,20 +355,15 @@ def _has_same_clients(source: Run, run: Run) -> bool:
 
 def _in_units_of(run: Run, ancestor: Ancestor, task: Task) -> Ancestor:
     """Rescale fields that hold updates: at the constant rate, or else at rate 1."""
-    counter = _counter(ancestor.run)
-    arrays = migrations.to_current_units(
-        ancestor.arrays,
-        Before(counter).whole(ancestor.run),
-        ancestor._writer,
-        counter + ancestor.step,
-    )
+    convert = to_todays_units(ancestor.run, ancestor.step, _counter(ancestor.run))
+    arrays = convert(ancestor.arrays) if convert else ancestor.arrays
     if fields := catalog.entry(run.algorithm.name)._declared.scaled_by_rate:
         rates = map(catalog.learning_rate, (run, ancestor.run))
         new, old = (1.0 if isinstance(x, str | dict) else x for x in rates)
         fields = [fields] if isinstance(fields, str) else fields
         paths = paths_of(_building.endless(ancestor.run), task, fields)
         for name in fields:
-            arrays = migrations.scaled(arrays, paths.get(name, []), new / old)
+            arrays = _scaled(arrays, paths.get(name, []), new / old)
             if name not in paths and new != old:
                 raise ValueError(
                     f"scaled_by_rate names {name!r}, and the state of "
@@ -351,6 +371,18 @@ def _in_units_of(run: Run, ancestor: Ancestor, task: Task) -> Ancestor:
                     "rate. Make the state a NamedTuple or a dict"
                 )
     return ancestor._replace(arrays=arrays)
+
+
+def _scaled(
+    arrays: checkpoint.Arrays, paths: list[str], factor: float
+) -> checkpoint.Arrays:
+    """Multiply leaves of a train state, also where clients have stored them."""
+    endings = *paths, *(f"[{path!r}]" for path in paths)
+    return arrays | {
+        path: np.asarray(x * factor)
+        for path, x in arrays.items()
+        if path.endswith(endings)
+    }
 
 
 def _with_hyperparameters_of(run: Run, ancestor: Ancestor, task: Task) -> Ancestor:
@@ -390,7 +422,8 @@ def _resumed(
         }
         if source._resets_optimizer:  # between rounds, it has stored no moments
             arrays = to_arrays(state) | arrays
-    state = from_arrays(migrations.with_own_counters(arrays, to_arrays(state)), state)
+    arrays = checkpoints.in_layout_of(to_arrays(state), arrays, ancestor._checkpoint)
+    state = from_arrays(arrays, state)
     specs = workers.specs(init, initial)
     if path := catalog.optimizer_state_path(run):
         state = _with_schedule_of(like, state, path, lambda: np.int32(counter))

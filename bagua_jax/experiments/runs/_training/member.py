@@ -21,7 +21,7 @@ from bagua_jax.experiments.config.messages import (
     describe_exception,
 )
 from bagua_jax.experiments.runs._federated import Population
-from bagua_jax.experiments.runs._files import checkpoint, encodings, migrations
+from bagua_jax.experiments.runs._files import checkpoint, encodings
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
     TIMING,
@@ -133,20 +133,13 @@ class Member:
         self._ancestor = None  # frees its arrays
         return start, state
 
-    def _writer(self, step: int) -> migrations.Writer:
-        return migrations.Writer.of(self._checkpoint_folder / str(step))
-
-    def _with_clients(self, arrays: migrations.Arrays, step: int, like: Any) -> Any:
+    def _with_clients(self, arrays: checkpoint.Arrays, step: int, like: Any) -> Any:
         assert self.population is not None
-        return self.population.from_checkpoint(arrays, step, like, self._writer(step))
+        place = self._checkpoint_folder / str(step)
+        return self.population.from_checkpoint(arrays, step, like, place)
 
-    def _migration(self, step: int) -> Callable[..., migrations.Arrays] | None:
-        run = self.before.whole(self.run)
-        writer = self._writer(step)
-        if not migrations.has_old_units(run, writer):
-            return None
-        count = self.before.steps + step
-        return lambda arrays: migrations.to_current_units(arrays, run, writer, count)
+    def _migration(self, step: int) -> Callable[..., checkpoint.Arrays] | None:
+        return ancestry.to_todays_units(self.run, step, self.before.steps)
 
     def open(self, files: contextlib.ExitStack) -> None:
         """Open the metrics and timing files, to append from the checkpoint's step."""

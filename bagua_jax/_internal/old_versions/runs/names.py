@@ -1,4 +1,4 @@
-"""The hash in the name of a run's folder. Scripts hold such names, so it must stay."""
+"""The names that released versions have given to the folder of a run."""
 
 import hashlib
 import json
@@ -34,13 +34,18 @@ def key_of(facts: Mapping[str, Any]) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:8]
 
 
-def hashed(identity: Mapping[str, Any], *, of_0_8: bool = False) -> dict[str, Any]:
+def hashed(identity: Mapping[str, Any]) -> dict[str, Any]:
     """Leave out the algorithm's arguments that are None.
 
     The exceptions keep released names: the tables above, and custom algorithms.
     """
+    return _without_unset(identity, _SINCE_0_8, _SINCE_0_9)
+
+
+def _without_unset(
+    identity: Mapping[str, Any], *tables: Mapping[str, str]
+) -> dict[str, Any]:
     name = identity["algorithm"]["name"]
-    tables = [_SINCE_0_8] if of_0_8 else [_SINCE_0_8, _SINCE_0_9]
     kept = {
         k for table in tables for k, names in table.items() if name in names.split()
     }
@@ -52,10 +57,13 @@ def hashed(identity: Mapping[str, Any], *, of_0_8: bool = False) -> dict[str, An
     return {**identity, "algorithm": arguments}
 
 
-def folder_name(
-    label: str, identity: Mapping[str, Any], *, of_0_8: bool = False
-) -> str:
-    """Return ``<label>-<hash>-s<seed>``, as today or as in version 0.8."""
-    facts = hashed(identity, of_0_8=of_0_8)
-    seed = facts.pop("seed")
-    return f"{label}-{key_of(facts)}-s{seed}"
+def folder_name(label: str, facts: Mapping[str, Any]) -> str:
+    """Return ``<label>-<hash>-s<seed>`` for the result of :func:`hashed`."""
+    rest = {name: value for name, value in facts.items() if name != "seed"}
+    return f"{label}-{key_of(rest)}-s{facts['seed']}"
+
+
+def of_all_versions(label: str, identity: Mapping[str, Any]) -> dict[str, str]:
+    """Return the key of a run's records by each name that its folder may have."""
+    versions = _without_unset(identity, _SINCE_0_8), hashed(identity)
+    return {folder_name(label, facts): key_of(facts) for facts in versions}

@@ -394,7 +394,7 @@ def test_a_newer_format_is_refused(runs, name):
     before = texts(folder)
     status = cli.main(
         ["run", str(runs.top / "config.yaml"), "--output", str(runs.folder)]
-        + ["--algorithms", "bytegrad"]
+        + ["--algorithms", "bytegrad", *["--reuse"] * (name != "config.yaml")]
     )
     said = " ".join(runs._capsys.readouterr().err.split())
     assert status == 1 and "format 99" in said and "Upgrade" in said, said

@@ -63,6 +63,7 @@ def require_answers(
             else:
                 reason = _reason(now, reuse=reuse, takes_twin=takes_twin)
             if reason:
+                folders.read_run(run.folder)  # a newer format has its own error
                 labels.setdefault(reason, []).append(run.label)
                 places[str(run.folder.parent / folders.REPLACED)] = None
             elif not reuse and ancestry.folder_of(run) and _begins(now, is_repeated):

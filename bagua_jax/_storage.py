@@ -79,23 +79,17 @@ class Storage:
             self.zeros(params, in_parts=True) if where in ("owner", "both") else None,
         )
 
-    def copy(self, params: Any, is_renewed: bool = True) -> Any:
+    def copy(self, params: Any) -> Any:
         """Return the device's shards of the parameters.
 
-        Outside the axes a device is unknown, and its shards are zero. That is refused
-        unless the copy ``is_renewed`` in the first update.
+        Outside the axes a device is unknown, and its shards are zero until the first
+        update.
         """
         zeros = self.zeros(params) if self.owners else None
         if not isinstance(zeros, _owned.Owned):
             return worker_local(precision.copy(params), self.axis_name)
         if _mapped_shape(self.axis_name):
             return _owned.in_form_of(zeros, params)
-        if not is_renewed:
-            raise ValueError(
-                f"{self.caller}: with Memory(owners={self.owners}) each device copies "
-                f"its shard of the parameters, so call `init` where {self.axis_name} "
-                "is mapped, as in workers.spmd(tx.init)(params)."
-            )
         return zeros
 
     def _shape(self) -> tuple[int, ...]:

@@ -244,7 +244,6 @@ def algorithm(
     overlaps: bool = False,
     wait: Mapping[str, int] | None = None,
     _corrects: Callable[..., optax.Updates] | None = None,
-    _needs_every_state: bool = False,
     _averages_a_part: bool = False,
     _rate_is_last: bool = False,
     _replaces: Mapping[str, tuple[str, ...]] | None = None,
@@ -281,8 +280,6 @@ def algorithm(
             ``{"first": 10}``; see docs/asynchrony.md.
         _corrects: private, for ``fedprox``. It takes all arguments, a gradient, the
             state and the parameters, and returns the gradient for the optimizer.
-        _needs_every_state: private. Whether a restart from one worker's state harms
-            the algorithm, which then warns under ``jax.pmap``.
         _averages_a_part: private. Whether each step averages only a part of the model,
             even inside a node.
         _rate_is_last: private. Whether its ``learning_rate`` only multiplies a computed
@@ -320,7 +317,7 @@ def algorithm(
         return found if found and found.steps else None
 
     def register(factory: Factory) -> Factory:
-        fitted = in_optax.fitted(factory, placement, takes_updates, _needs_every_state)
+        fitted = in_optax.fitted(factory, placement, takes_updates)
         factory = cast(Factory, fitted)
         entry = Entry(factory, placement, family, late=late_or_none, by_leaf=by_leaf)
         declared = _Declared(

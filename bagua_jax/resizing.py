@@ -10,7 +10,7 @@ import numpy as np
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import processes
-from bagua_jax._internal.old_versions import added_fields
+from bagua_jax._internal.old_versions import layouts
 
 __all__ = [
     "Leaf",
@@ -148,7 +148,7 @@ def resize(
             f"state and the rest, of one length; got {type(state).__name__} and "
             f"{type(like).__name__}. Put them into one tuple."
         )
-    specs, like = added_fields.match(specs, state), added_fields.match(like, state)
+    layouts.refuse_old(state, "resize")
     is_large = lambda x: hasattr(x, "_resizes_on_host")  # noqa: E731
     on_host = any(map(is_large, jax.tree.leaves(state, is_leaf=is_large)))
     read = _to_host if on_host else _fetch_if_distributed

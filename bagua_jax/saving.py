@@ -1,13 +1,15 @@
 """Save and restore training state: checkpoints of a loop, or arrays by path."""
 
 import contextlib
+import dataclasses
+import io
 import json
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import jax
 import jax.numpy as jnp
@@ -16,12 +18,13 @@ from jax import lax
 from jax.sharding import NamedSharding
 
 from bagua_jax import processes
-from bagua_jax._internal import placeholders, remainders
+from bagua_jax._internal import placeholders
 from bagua_jax._internal.old_versions import (
-    added_fields,
     formats,
     layouts,
+    pickles,
     shuffled_blocks,
+    states,
 )
 from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._internal.system import durable, local_folders, nfs
@@ -39,7 +42,6 @@ __all__ = [
     "save",
     "to_arrays",
     "upgrade",
-    "use_remainders",
 ]
 __dir__ = __all__.copy  # tab completion shows public names only
 
@@ -114,61 +116,32 @@ def _by_path(tree: Any) -> dict[str, Any]:
     return {jax.tree_util.keystr(path): x for path, x in leaves}
 
 
-def use_remainders(use: bool) -> None:
-    """Choose the form of the states that ``init`` returns from now on.
-
-    For bfloat16 or float16 parameters, the state of an algorithm that keeps a model on
-    each worker ends with a field ``remainder``. It holds the rounding errors, in four
-    bytes per parameter. Version 0.3 had no such field. Without it the model is rounded
-    up or down in turn, so that small moves still add up on average, but each element
-    gets noise, as in stochastic rounding. ``d2``, ``exact_diffusion`` and ``relay_sgd``
-    do not count steps, so they can then lose a small update that is exactly constant.
-
-    An old pickle, a state built directly from its class, and a custom state that is not
-    a ``NamedTuple`` also lack the field; :func:`upgrade` adds it, filled with zeros.
-    The field is worker-local. With the spec ``P()`` it stays zero, and the model is
-    rounded as if it were absent.
-
-    The same switch removes the field ``residual`` of ``exact_diffusion``, ``d2``,
-    ``choco_sgd`` and ``gradient_tracking``, which they have for every dtype since
-    version 0.8. Without it, rounding can move their mean model by a few percent in
-    30,000 steps.
-
-    Call it in every process, before the first ``init``, loop or step is traced.
-    ``update`` accepts states of both forms, and keeps their form.
-
-    Args:
-        use: ``False`` for the form of version 0.3; ``True`` is the default.
-
-    Example:
-        >>> from bagua_jax.algorithms import local_sgd
-        >>> tx = local_sgd(axis_name="workers", local_steps=4)
-        >>> for use in False, True:
-        ...     use_remainders(use)
-        ...     print(*tx.init(jnp.ones(2, jnp.bfloat16))._fields)
-        count
-        count remainder
-    """
-    remainders.is_used = bool(use)
-
-
-def upgrade(stored: Any, like: Any) -> Any:
+def upgrade(stored: Any, like: Any = None, *, params: Any = None) -> Any:
     """Restore a state that any released version stored, in any supported way.
 
     Args:
-        stored: arrays by path, named as by :func:`to_arrays` or
-            ``jax.tree_util.keystr``; or the tree that ``pickle.load``, orbax's
+        stored: a file of pickle, cloudpickle, ``np.savez`` or flax's ``to_bytes``, as a
+            path, an open binary file or bytes. A pickle can run code, so it must come
+            from someone you trust. Or arrays by path, named as by :func:`to_arrays` or
+            ``jax.tree_util.keystr``. Or the tree that ``pickle.load``, orbax's
             ``restore(folder)`` or ``flax.serialization.msgpack_restore`` returns. An
             algorithm's state may be anywhere in it. States of version 0.3 or later may
             also be the list of ``jax.tree.leaves``, or ``np.savez(file, *leaves)``.
-        like: as in :func:`from_arrays`.
+        like: as in :func:`from_arrays`. Without it, the content of a file is returned
+            as it is, such as a pickled config whose class has moved. A function that
+            no longer exists is then a placeholder, which raises if it is called.
+        params: the stored parameters, as ``update`` got them. Before version 0.17,
+            ``exact_diffusion``, ``d2``, ``relay_sgd`` and ``ecd_psgd`` stored copies of
+            the model, whose conversion needs the model. By default it is looked for in
+            ``stored``.
 
     Returns:
         A tree like ``like``. Values that the earlier version did not store, such as the
         key of a random algorithm, are taken from ``like``.
 
     Raises:
-        ValueError: as :func:`from_arrays`.
+        ValueError: as :func:`from_arrays`; if ``params`` is needed, because ``stored``
+            has no model or several.
 
     Example:
         A state of an earlier version (commit 2ad59cb), which had no key:
@@ -182,10 +155,58 @@ def upgrade(stored: Any, like: Any) -> Any:
         >>> upgrade(stored, like).count.tolist()
         [7]
     """
+    lost: list[str] = []
+    if isinstance(stored, str | os.PathLike | bytes | io.IOBase):
+        stored, lost = _read_file(stored)
+        if like is None:
+            return stored
     if not _is_keyed_by_path(stored):
-        as_array = lambda x: x if hasattr(x, "dtype") else np.asarray(x)  # noqa: E731
-        stored = to_arrays(jax.tree.map(as_array, _from_leaves(stored, like)))
-    return from_arrays(stored, like)
+        stored = to_arrays(_only_arrays(_from_leaves(stored, like)))
+    arrays = states.with_known_weights(_of_state(stored, like))
+    try:
+        return _restore_tree("saving.upgrade", arrays, like, params)
+    except ValueError as error:
+        if lost:
+            error.add_note(f"Names in the pickle that are lost: {', '.join(lost)}.")
+        raise
+
+
+def _read_file(source: Any) -> tuple[Any, list[str]]:
+    """Return the content of a file, and the names in it that no longer exist."""
+    if isinstance(source, str | os.PathLike):
+        if Path(source).is_dir():
+            raise ValueError(
+                f"saving.upgrade: {source} is a folder. Use saving.restore for one of "
+                "saving.save, or pass the tree that orbax's restore(folder) returns."
+            )
+        with open(source, "rb") as file:
+            return _read_file(file)
+    file: IO[bytes] = io.BytesIO(source) if isinstance(source, bytes) else source
+    start = file.read(2)
+    file.seek(-len(start), io.SEEK_CUR)
+    if start == b"PK":
+        return np.load(io.BytesIO(file.read())), []
+    if b"\x81" <= start < b"\x90" or start[:1] in (b"\xde", b"\xdf"):  # a mapping
+        from flax import serialization
+
+        return serialization.msgpack_restore(file.read()), []
+    return pickles.load(file)
+
+
+def _only_arrays(tree: Any) -> Any:
+    """Make the numbers of a tree arrays, and leave out its functions."""
+
+    def leaf(x: Any) -> Any:
+        if dataclasses.is_dataclass(x):
+            fields = dataclasses.fields(x)
+            names = [f.name for f in fields if f.metadata.get("pytree_node", True)]
+            return _only_arrays({name: getattr(x, name) for name in names})
+        if hasattr(x, "dtype") and hasattr(x, "shape"):
+            return x
+        return np.asarray(x) if _is_number(x) else None
+
+    # cloudpickle copies a class of flax, whose pytree then lacks the subclass's fields.
+    return jax.tree.map(leaf, tree, is_leaf=lambda x: hasattr(x, "_flax_dataclass"))
 
 
 def _from_leaves(stored: Any, like: Any) -> Any:
@@ -197,10 +218,10 @@ def _from_leaves(stored: Any, like: Any) -> Any:
             [stored[name] for name in names] if set(names) == set(stored) else stored
         )
     if type(leaves) in (list, tuple) and all(hasattr(x, "dtype") for x in leaves):
-        before_0_8 = added_fields.change(like, "residual", lambda _: None)
-        for form in like, before_0_8, remainders.change(before_0_8, lambda _: None):
-            if (structure := jax.tree.structure(form)).num_leaves == len(leaves):
-                return structure.unflatten(leaves)
+        forms = [jax.tree.flatten(form) for form in layouts.forms(like)]
+        if forms := [form for form in forms if len(form[0]) == len(leaves)]:
+            closest = max(forms, key=lambda form: sum(map(_is_alike, form[0], leaves)))
+            return closest[1].unflatten(leaves)
         if isinstance(stored, np.lib.npyio.NpzFile):
             raise ValueError(
                 f"upgrade: the file has {len(leaves)} leaves, and like has "
@@ -208,6 +229,10 @@ def _from_leaves(stored: Any, like: Any) -> Any:
                 "and parameters, and save random keys as jax.random.key_data(key)."
             )
     return stored
+
+
+def _is_alike(like: Any, x: Any) -> bool:
+    return np.shape(like) == x.shape and getattr(like, "dtype", x.dtype) == x.dtype
 
 
 def _is_keyed_by_path(stored: Any) -> bool:
@@ -219,7 +244,9 @@ def _is_keyed_by_path(stored: Any) -> bool:
 _ENTRY = re.compile(r"""\.(\w+)|\['(.*?)'\]|\["(.*?)"\]|\[(?:<flat index )?(.*?)>?\]""")
 
 
-def _to_current_layout(arrays: Mapping[str, Any], like: Any) -> dict[str, Any]:
+def _to_current_layout(
+    arrays: Mapping[str, Any], like: Any, params: Any
+) -> dict[str, Any]:
     """Convert arrays that an earlier version stored under other paths."""
     paths = {
         jax.tree_util.keystr(path, simple=True, separator="/"): (
@@ -232,7 +259,10 @@ def _to_current_layout(arrays: Mapping[str, Any], like: Any) -> dict[str, Any]:
         for path in arrays
     }
     found = {name: arrays[path] for name, path in named.items()}
-    found = layouts.to_current(found, like, _default_leaf)
+    for name, x in layouts.by_name(like).items():
+        if name in found and hasattr(x, "dtype") and not _is_key(x):
+            found[name] = _cast_like(found[name], x)
+    found = layouts.to_current(found, like, _default_leaf, params)
     return {paths.get(name, named.get(name, name)): x for name, x in found.items()}
 
 
@@ -318,22 +348,28 @@ def from_arrays(arrays: Mapping[str, Any], like: Any) -> Any:
         >>> bool(back["key"] == state["key"]), back["x"].tolist()
         (True, [1.0, 1.0])
     """
+    return _restore_tree("from_arrays", _of_state(arrays, like), like)
+
+
+def _of_state(arrays: Mapping[str, Any], like: Any) -> dict[str, Any]:
+    """Leave out what a file of ``bagua-jax export`` has next to the parameters."""
     wanted = _by_path(like)
-    arrays = {
+    return {
         path: x
         for path, x in arrays.items()
         if path in wanted or not path.startswith(("state", "table["))
     }
-    return _restore_tree("from_arrays", arrays, like)
 
 
-def _restore_tree(caller: str, arrays: Mapping[str, Any], like: Any) -> Any:
+def _restore_tree(
+    caller: str, arrays: Mapping[str, Any], like: Any, params: Any = None
+) -> Any:
     # A Python integer may be too large to trace.
     traceable = jax.tree.map(lambda x: 0 if _is_number(x) else x, like)
     likes = jax.eval_shape(to_arrays, traceable)
     arrays = {path: x for path, x in arrays.items() if np.size(x)}
     if set(arrays) != set(likes):
-        arrays = _to_current_layout(arrays, like)
+        arrays = _to_current_layout(arrays, like, params)
     for path, x in _by_path(like).items():
         if path not in arrays or np.shape(arrays[path]) != np.shape(x):
             continue
@@ -397,11 +433,10 @@ def difference(
 def _require_same_types(caller: str, found: Mapping[str, Any], like: Mapping[str, Any]):
     if different := difference(found, like):
         path, have, want = different
-        if path not in like and any(f".{x}" in path for x in added_fields.NAMES):
+        if path not in like and "remainder" in path:
             raise ValueError(
                 f"{caller}: the stored state has the leaf {path}, but like has none. "
-                "Make `like` with parameters of the same dtypes, and without "
-                f"{added_fields.WAY_BACK}."
+                "Make `like` with parameters of the same dtypes."
             )
         raise ValueError(
             f"{caller}: leaf {path} is {want} in like, but {have} in the stored state. "

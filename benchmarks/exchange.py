@@ -173,7 +173,7 @@ def traffic(width: int = 2048, layers: int = 3) -> list[dict]:
     feedback = bytegrad(axis_name="data", error_feedback="both")
     exchanges = _overhead.ALGORITHMS | {'bytegrad(error_feedback="both")': feedback}
     with jax.sharding.use_abstract_mesh(mesh), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*(has its own state|all_gather sends more)")
+        warnings.filterwarnings("ignore", ".*all_gather sends more")
         return [
             {"exchange": name, "exchange=": count(x, False), "chain": count(x, True)}
             for name, x in track(exchanges.items(), "compiling")

@@ -243,8 +243,8 @@ MUTATIONS = {
     "correction with the wrong sign": Mutation(
         "d2 and exact_diffusion subtract the last difference",
         "bagua_jax/algorithms/_diffusion.py",
-        "correction = residuals.join(",
-        "correction = -residuals.join(",
+        "sent = no_fuse(adapted + correction)",
+        "sent = no_fuse(adapted - correction)",
         f"{_ALGORITHMS}/test_equations.py -k 'd2 or exact_diffusion'",
     ),
     "trackers keep their last gradient": Mutation(

@@ -142,16 +142,6 @@ def tmp_path(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.fixture
-def without_remainders() -> Iterator[None]:
-    """Give states for narrow parameters the form of version 0.3."""
-    from bagua_jax import saving
-
-    saving.use_remainders(False)
-    yield
-    saving.use_remainders(True)
-
-
-@pytest.fixture
 def without_figures(monkeypatch) -> SimpleNamespace:
     """Leave out a report's figures, ``unless()``: they take longer than a small run."""
     from bagua_jax.experiments._reports import report

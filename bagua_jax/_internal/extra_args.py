@@ -20,7 +20,9 @@ starts_from_init = jax.make_user_context(False)
 """True while we trace an ``update`` whose first call gets the weights of ``init``.
 
 An algorithm then leaves out its search for weights that were loaded in between, which
-is not linear and is no part of the method's traffic. JAX's caches see this context.
+is not linear and is no part of the method's traffic. These loops keep the states of all
+workers, so an ``init`` leaves out the stamp for a restart from one device. JAX's caches
+see this context.
 """
 
 
@@ -85,11 +87,16 @@ def accepting(
     """
     inner = optax.with_extra_args_support(tx)
 
+    @functools.wraps(tx.init)
+    def init(*args, **kwargs):
+        with _from_init():
+            return tx.init(*args, **kwargs)
+
     def update(updates, state, params=None, **extra):
         with _from_init(), briefings.offered(extra.get("briefing")):
             return with_known_keywords(inner.update, (updates, state, params), extra)
 
-    return optax.GradientTransformationExtraArgs(tx.init, update)
+    return optax.GradientTransformationExtraArgs(init, update)
 
 
 def ignoring_others(

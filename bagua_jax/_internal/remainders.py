@@ -2,14 +2,15 @@
 
 bfloat16 has 8 bits of precision. The mean of four models, of which one has moved by one
 step, is rounded back to the old model. A *remainder* holds the lost quarter of a step.
-Only the state for narrow parameters has the field ``remainder``; the classes and the
-stored states for float32 have no such field.
+Only the state for narrow parameters has the field ``remainder``. Its class is a
+subclass of the same name, so that the named tuples of users get the field, too.
 
-Version 0.3 had no remainders. A state in that *plain* form keeps it, and its model is
-rounded with a dither instead. So is the model of a state that is no named tuple, or
-whose spec makes the remainder equal on all workers, whose rounding errors differ.
+The model is rounded with a dither instead if the state has no such field, or if its
+spec makes the remainder equal on all workers, whose rounding errors differ.
 """
 
+import functools
+from collections import namedtuple
 from collections.abc import Callable
 from typing import Any
 
@@ -19,12 +20,7 @@ import optax
 from jax import lax
 
 from bagua_jax._internal import dither, precision, replication, state_fields
-from bagua_jax._internal.old_versions import added_fields
 from bagua_jax._internal.replication import AxisName
-from bagua_jax._internal.warning import warn
-
-is_used = True
-"""Whether new states get remainders and residuals; see ``saving.use_remainders``."""
 
 
 def is_narrow(x: Any) -> bool:
@@ -44,10 +40,10 @@ def rounded(x: jax.Array, dtype: Any) -> jax.Array:
 def start(state: Any, params: Any, axis_name: AxisName) -> Any:
     """Add remainders of zero to a named tuple, if a parameter is narrow."""
     has_room = state_fields.is_named_tuple(state) and not hasattr(state, "remainder")
-    if not (is_used and has_room and has_narrow(params)):
+    if not (has_room and has_narrow(params)):
         return state
     zeros = jax.tree.map(lambda p: precision.zeros(p) if is_narrow(p) else None, params)
-    return _with(state, replication.worker_local(zeros, axis_name))
+    return replaced(state, replication.worker_local(zeros, axis_name))
 
 
 def has_narrow(params: optax.Params) -> bool:
@@ -70,7 +66,7 @@ def update(
         step: ``(state, params) -> (new model, new state)``; the state has no
             remainders.
         updates: the optimizer's updates, in whose dtypes the caller gets the moves.
-        state: a result of :func:`start`, or its plain form.
+        state: a result of :func:`start`.
         params: the parameters.
         axis_name: the workers' axis.
         roles: those of the state's fields.
@@ -80,15 +76,15 @@ def update(
         The model that the caller has after it applies the moves, and the state in the
         form that it had.
     """
-    if "remainder" not in added_fields.added(state):
+    if of(state) is None:
         if has_narrow(params):
             return _update_with_dither(step, state, params, roles, count)
         return step(state, params)
     kept = jax.tree.leaves(state.remainder)
     if all(replication.is_invariant(r, axis_name) for r in kept):
-        plain = _with(state, None)
+        plain = replaced(state, None)
         x, new = update(step, updates, plain, params, axis_name, roles, count)
-        return x, type(state)(*new, optax.tree.zeros_like(state.remainder))
+        return x, replaced(new, optax.tree.zeros_like(state.remainder))
     x, new = step(*as_seen_by_step(state, params))
 
     def reached(p, u, x):
@@ -103,14 +99,14 @@ def update(
         return jnp.where(rest == rest, rest, 0) if is_narrow(p) else None
 
     near = jax.tree.map(reached, params, updates, x)
-    return near, type(state)(*new, jax.tree.map(remainder, params, x, near))
+    return near, replaced(new, jax.tree.map(remainder, params, x, near))
 
 
 def as_seen_by_step(state: Any, params: optax.Params) -> tuple[Any, optax.Params]:
     """Move the remainders, if there are any, from the state to the parameters."""
-    if "remainder" not in added_fields.added(state):
+    if of(state) is None:
         return state, params
-    return _with(state, None), _add(params, state.remainder)
+    return replaced(state, None), _add(params, state.remainder)
 
 
 def _update_with_dither(
@@ -123,8 +119,7 @@ def _update_with_dither(
     """Run a step without remainders, and round the new model.
 
     If the state has an outer model, the rounding errors of that model stand
-    in for remainders. An outer optimizer then does not take them for moves. Another
-    state that would do so has a method ``_shifted(errors)``, which corrects it.
+    in for remainders. An outer optimizer then does not take them for moves.
     """
 
     def offsets(state):
@@ -139,12 +134,12 @@ def _update_with_dither(
 
     x, new = step(state, _add(params, offsets(state)))
     count = _phase(new, roles.counter, count)
-    # A named tuple lacks remainders only if it has the form of an old version.
-    if count is None and not hasattr(state, "_fields"):
-        warn(
-            "weights.transform: small updates of 16-bit parameters can be lost, "
+    if count is None and not state_fields.is_named_tuple(state):
+        raise ValueError(
+            "weights.transform: small updates of 16-bit parameters would be lost, "
             f"because the state, a {type(state).__name__}, has no step counter to "
-            "vary their rounding. Count the steps in it, or make it a NamedTuple."
+            "vary their rounding. Make it a NamedTuple, which may be empty, or count "
+            "the steps in it."
         )
 
     def near(p, x, offset):
@@ -152,10 +147,7 @@ def _update_with_dither(
             return x
         return dither.rounded(x if offset is None else x - offset, p.dtype, count)
 
-    model = jax.tree.map(near, params, x, offsets(new))
-    if hasattr(new, "_shifted"):
-        new = new._shifted(optax.tree.sub(model, x))
-    return model, new
+    return jax.tree.map(near, params, x, offsets(new)), new
 
 
 def _phase(state: Any, counter: str, count: jax.Array | None) -> jax.Array | None:
@@ -175,26 +167,6 @@ def _is_scalar(x: object) -> bool:
     return isinstance(x, jax.Array) and not x.ndim
 
 
-def follow_narrow_moves(
-    x: optax.Params, state: Any, params: optax.Params, updates: optax.Updates
-) -> tuple[optax.Params, Any]:
-    """Round the moves of wide parameters to narrow updates, and tell the state."""
-
-    def is_rounded(p, u):
-        return is_narrow(u) and not is_narrow(p)
-
-    def reached(p, u, x):
-        return p + rounded(x - p, jnp.result_type(u)) if is_rounded(p, u) else x
-
-    if not hasattr(state, "_shifted"):
-        return x, state
-    if not any(jax.tree.leaves(jax.tree.map(is_rounded, params, updates))):
-        return x, state
-    model = jax.tree.map(reached, params, updates, x)
-    shifted = state._shifted(optax.tree.sub(model, x))
-    return model, added_fields.replaced(shifted, **added_fields.added(state))
-
-
 def _shapes(tree: Any) -> tuple:
     leaves, structure = jax.tree.flatten(tree)
     return structure, [*map(jnp.shape, leaves)]
@@ -204,20 +176,78 @@ def _add(params: Any, remainders: Any) -> Any:
     return jax.tree.map(lambda p, r: p if r is None else p + r, params, remainders)
 
 
-def _with(state: Any, remainder: Any) -> Any:
-    return added_fields.replaced(state, remainder=remainder)
+# --- the field ---
+
+
+def of(state: Any) -> Any:
+    """Return the remainders of a state; ``None`` for any other object."""
+    return state.remainder if _has_field(state) else None
+
+
+def plain_class(state: Any) -> Any:
+    """Return the class of a state without its remainders."""
+    return state._plain if _has_field(state) else type(state)
+
+
+def replaced(state: Any, remainder: Any) -> Any:
+    """Add or replace the remainders of a named tuple; ``None`` removes the field."""
+    plain = plain_class(state)
+    return extend(plain, state[: len(plain._fields)], remainder)
+
+
+def extend(plain: Any, values: tuple, remainder: Any) -> Any:
+    """Make a state of its values and its remainders. Pickles name this function."""
+    state = plain(*values)
+    return state if remainder is None else _longer(type(state))(*state, remainder)
+
+
+_extend = extend  # the name in pickles of 0.4 to 0.7
 
 
 def find(tree: Any) -> list[Any]:
     """Return the leaves of all remainders in a tree of arrays or specs."""
-    return added_fields.find(tree, "remainder")
+    return jax.tree.leaves([*map(of, jax.tree.leaves(tree, is_leaf=_has_field))])
 
 
 def change(tree: Any, new: Callable[[Any], Any]) -> Any:
     """Replace each remainder by ``new(remainder)``; ``None`` removes the field."""
-    return added_fields.change(tree, "remainder", new)
+
+    def one(state):
+        if not _has_field(state):
+            return state
+        return extend(state._plain, change(state[:-1], new), new(state.remainder))
+
+    return jax.tree.map(one, tree, is_leaf=_has_field)
 
 
-def _extend(plain: Any, fields: Any, remainder: Any) -> Any:
-    """Make a state with remainders. Older pickles name this function."""
-    return added_fields.make(plain, fields, {"remainder": remainder})
+def _has_field(state: Any) -> bool:
+    return isinstance(type(state), _WithRemainder)
+
+
+class _WithRemainder(type):
+    """JAX prints the classes of two trees that differ, and both have the same name."""
+
+    def __repr__(cls) -> str:
+        return (
+            f"<class '{cls.__module__}.{cls.__name__}' with the field remainder of "
+            "16-bit parameters, which saving.upgrade adds to a stored state>"
+        )
+
+
+@functools.cache
+def _longer(plain: Any) -> Any:
+    """Return the subclass of a named tuple that has the field ``remainder``."""
+
+    def reduce(self):
+        return extend, (getattr(plain, "_today", plain), self[:-1], self.remainder)
+
+    def resized(self, like, params, workers):
+        new = replaced(self, None).resized(replaced(like, None), params, workers)
+        return replaced(new, optax.tree.zeros_like(of(like)))
+
+    members = {"__slots__": (), "__module__": plain.__module__, "__reduce__": reduce}
+    members["_plain"] = plain
+    if hasattr(plain, "resized"):
+        members["resized"] = resized
+    fields = namedtuple(plain.__name__, (*plain._fields, "remainder"))
+    return _WithRemainder(plain.__name__, (fields, plain), members)

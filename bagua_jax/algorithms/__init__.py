@@ -6,6 +6,7 @@ compress gradients, :func:`diloco` and :func:`local_sgd` to take local steps, an
 network. ``REGISTRY`` lists all of them by name.
 """
 
+from bagua_jax._internal.old_versions import layouts as _layouts
 from bagua_jax.algorithms.acco import acco as acco
 from bagua_jax.algorithms.adasum import adasum as adasum
 from bagua_jax.algorithms.async_model_average import (
@@ -88,3 +89,5 @@ from bagua_jax.entries import Entry as Entry
 from bagua_jax.entries import Example as Example
 from bagua_jax.entries import Late as Late
 from bagua_jax.error_feedback import Memory as Memory
+
+_layouts.let_pickles_load()

@@ -1,13 +1,15 @@
 """The recursion that ``exact_diffusion`` and ``d2`` share."""
 
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any
 
+import jax.numpy as jnp
 import optax
 
+from bagua_jax import branches, primitives
 from bagua_jax._internal import precision
-from bagua_jax._internal.old_versions import residuals
 from bagua_jax._internal.workarounds.fusion import no_fuse
-from bagua_jax.algorithms import weights
+from bagua_jax.algorithms import _one_copy, weights
 from bagua_jax.primitives import AxisName
 from bagua_jax.primitives._pull import pull
 from bagua_jax.topologies import Topology
@@ -15,7 +17,7 @@ from bagua_jax.topologies import Topology
 
 def corrected_gossip(
     caller: str,
-    state_class: type[NamedTuple],
+    state_class: Callable[..., Any],
     share: float,
     axis_name: AxisName,
     topology: str | Topology,
@@ -28,7 +30,7 @@ def corrected_gossip(
 
     Args:
         caller: the algorithm, named in errors.
-        state_class: has one field, ``adapted``.
+        state_class: has the fields ``count``, ``correction`` and ``stamp``.
         share: s; 1/2 for exact diffusion, and 1 for D2.
         axis_name: the workers' axis, or ``("node", "local")``.
         topology: W, symmetric, doubly stochastic and the same on all steps.
@@ -37,23 +39,21 @@ def corrected_gossip(
     graph = weights.graph_of(topology, axis_name, caller)
 
     def init(params):
-        adapted = weights.worker_copy(params, axis_name)
-        return residuals.start(state_class._make([adapted]))
+        correction = primitives.worker_local(precision.zeros(params), axis_name)
+        return state_class(jnp.zeros([], jnp.int32), correction, None)
 
-    def gossip(adapted, x, previous, residual):
-        correction = residuals.join(x, previous, residual)
+    def gossip(adapted, correction):
         sent = no_fuse(adapted + correction)  # the same bits here and in the message
         change = pull(sent, correction / share, graph(), axis_name=axis_name)
-        return residuals.split(adapted, correction + share * change)
+        correction = correction + share * change
+        return adapted + correction, correction
 
-    def step(updates, state, params, plan):
-        x, adapted, residual = plan.map(
-            gossip,
-            weights.adapt(params, updates, axis_name),
-            precision.wide(params),
-            state.adapted,
-            residuals.read(state, caller),
-        )
-        return x, residuals.write(state._replace(adapted=adapted), residual)
+    def step(adapted, state, plan):
+        x, correction = plan.map(gossip, adapted, state.correction)
+        return x, state_class(branches.increment(state.count), correction, None)
 
-    return weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
+    def recover(state, restart, params):
+        return state._replace(correction=restart.cancelling(state.correction))
+
+    tx = weights.transform(caller, init, step, axis_name, bucket_bytes)
+    return _one_copy.recovering(tx, recover, axis_name, caller)

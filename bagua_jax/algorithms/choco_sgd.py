@@ -7,8 +7,7 @@ import optax
 
 from bagua_jax import buckets, resizing
 from bagua_jax._internal import checks
-from bagua_jax._internal.old_versions import residuals
-from bagua_jax.algorithms import weights
+from bagua_jax.algorithms import _one_copy, _residuals, weights
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
@@ -18,7 +17,6 @@ from bagua_jax.topologies import Topology
 __all__ = ["ChocoSGDState", "choco_sgd"]
 
 
-@residuals.fitting_specs
 class ChocoSGDState(NamedTuple):
     """State of :func:`choco_sgd`; trees like params in float32, worker-local."""
 
@@ -26,15 +24,18 @@ class ChocoSGDState(NamedTuple):
     key: jax.Array  # [] typed PRNG key; equal on all workers
     public: optax.Params  # x_hat, the neighbours' view of this model; 0 at first
     aggregate: optax.Params  # s, the mixed public copies of the neighbours; 0 at first
+    residual: optax.Params  # the rounding error of aggregate
+    stamp: jax.Array | None  # who wrote this state, for a restart from one device
 
     def resized(self, like, params, workers):
         """Set all public copies, and therefore their mixture, to the mean copy."""
         public = _owned.mean(self.public, like.public, workers)
         count, key = resizing.mean((self.count, self.key), workers)
-        return self._make((count, key, public, public))
+        zeros = optax.tree.zeros_like((like.residual, like.stamp))
+        return ChocoSGDState(count, key, public, public, *zeros)
 
 
-@algorithm("weight", "gossip", _needs_every_state=True)
+@algorithm("weight", "gossip")
 def choco_sgd(
     compressor: Compressor,
     *,
@@ -72,8 +73,8 @@ def choco_sgd(
 
     State:
         Three trees like params, worker-local, for any number of neighbours. The third,
-        ``residual``, is the rounding error of ``aggregate``. Checkpoint them for every
-        worker. ``bagua_jax.resize`` keeps the mean of the public copies.
+        ``residual``, is the rounding error of ``aggregate``. ``bagua_jax.resize`` keeps
+        the mean of the public copies.
         If a worker fails (``gone=`` in ``resize``), its share of the mean model is
         lost.
 
@@ -108,24 +109,39 @@ def choco_sgd(
 
     def gossip(send, x, public, aggregate, residual):
         message, change = send(x - public, relative=True)
-        disagreement = residuals.join(aggregate, public, residual) + change
-        aggregate, public, residual = residuals.split(public + message, disagreement)
+        disagreement = _residuals.join(aggregate, public, residual) + change
+        aggregate, public, residual = _residuals.split(public + message, disagreement)
         return x + consensus_step_size * disagreement, public, aggregate, residual
 
-    def make_state(count, key, public, aggregate, residual):
-        state = residuals.start(ChocoSGDState._make((count, key, public, aggregate)))
-        return residuals.write(state, residual)
+    def recover(state, restart, params):
+        mixing = weights.graph_of(topology, axis_name, caller)().steps[0]
 
-    return weights.compressed_gossip(
+        def fit(public, aggregate, residual):
+            shift, share = restart.of_shard(axis_name).public_shift(mixing)
+            theirs = _residuals.join(aggregate, public, residual)
+            public = public + shift.astype(theirs.dtype) * theirs
+            own = share.astype(theirs.dtype) * theirs
+            aggregate, public, residual = _residuals.split(public, own)
+            return public, aggregate, residual
+
+        def fit_all(trees):
+            outer, inner = jax.tree.structure(trees[0]), jax.tree.structure((0, 0, 0))
+            return jax.tree.transpose(outer, inner, jax.tree.map(fit, *trees))
+
+        public, aggregate, residual = restart.if_copy(fit_all, state[2:5])
+        return state._replace(public=public, aggregate=aggregate, residual=residual)
+
+    tx = weights.compressed_gossip(
         caller,
         gossip,
-        make_state,
+        lambda *fields: ChocoSGDState(*fields, stamp=None),
         compressor,
         axis_name,
         topology,
         memories=3,
-        memories_of=lambda s: (s.public, s.aggregate, residuals.read(s, caller)),
+        memories_of=lambda s: (s.public, s.aggregate, s.residual),
         bucket_bytes=bucket_bytes,
         seed=seed,
         memory=memory,
     )
+    return _one_copy.recovering(tx, recover, axis_name, caller)

@@ -3,12 +3,11 @@
 from typing import NamedTuple
 
 import jax
-import jax.numpy as jnp
 import optax
 
 from bagua_jax import buckets, resizing
 from bagua_jax._internal import checks
-from bagua_jax.algorithms import weights
+from bagua_jax.algorithms import _one_copy, weights
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Late, algorithm
 from bagua_jax.error_feedback import Memory
@@ -27,14 +26,15 @@ class DelayedChocoState(NamedTuple):
     disagreement: optax.Params  # (W x_hat - x_hat)_i of arrived messages; 0 at first
     # Changes of disagreement in flight, oldest first.
     in_flight: tuple[optax.Params, ...]
+    stamp: jax.Array | None  # who wrote this state, for a restart from one device
 
     def resized(self, like, params, workers):
         """Set all public copies to their mean, so that the disagreement is zero."""
         count, key = resizing.mean((self.count, self.key), workers)
         public = _owned.mean(self.public, like.public, workers)
         in_flight = tuple(_owned.mean(x, like.public, workers) for x in self.in_flight)
-        zeros = jax.tree.map(jnp.zeros_like, like.disagreement)
-        return DelayedChocoState(count, key, public, zeros, in_flight)
+        zeros, stamp = optax.tree.zeros_like((like.disagreement, like.stamp))
+        return DelayedChocoState(count, key, public, zeros, in_flight, stamp)
 
 
 @algorithm(
@@ -42,7 +42,6 @@ class DelayedChocoState(NamedTuple):
     "gossip",
     late=lambda o: Late(1, o["staleness"], inside=False),
     overlaps=True,
-    _needs_every_state=True,
 )
 def delayed_choco(
     compressor: Compressor,
@@ -87,7 +86,6 @@ def delayed_choco(
 
     State:
         2 + tau trees like params, worker-local, for any number of neighbours.
-        Checkpoint them for every worker: the messages in flight are part of the mean.
         ``bagua_jax.resize`` keeps the mean of the public copies and of the messages.
         If a worker fails (``gone=`` in ``resize``), its share of the mean model is
         lost.
@@ -136,9 +134,26 @@ def delayed_choco(
         return x, public + own, disagreement, *in_flight
 
     def make_state(count, key, public, disagreement, *in_flight):
-        return DelayedChocoState(count, key, public, disagreement, in_flight)
+        return DelayedChocoState(count, key, public, disagreement, in_flight, None)
 
-    return weights.compressed_gossip(
+    def recover(state, restart, params):
+        mixing = weights.graph_of(topology, axis_name, caller)().steps[0]
+
+        def fit(trees):
+            shift, share = restart.of_shard(axis_name).public_shift(mixing)
+            public = jax.tree.map(
+                lambda x, *parts: x + shift.astype(x.dtype) * sum(parts), *trees
+            )
+            parts = jax.tree.map(lambda x: share.astype(x.dtype) * x, trees[1:])
+            return public, *parts
+
+        trees = state.public, state.disagreement, *state.in_flight
+        public, disagreement, *in_flight = restart.if_copy(fit, trees)
+        return state._replace(
+            public=public, disagreement=disagreement, in_flight=tuple(in_flight)
+        )
+
+    tx = weights.compressed_gossip(
         caller,
         gossip,
         make_state,
@@ -151,3 +166,4 @@ def delayed_choco(
         seed=seed,
         memory=memory,
     )
+    return _one_copy.recovering(tx, recover, axis_name, caller)

@@ -9,7 +9,6 @@ import optax
 
 from bagua_jax import branches, buckets, resizing
 from bagua_jax._internal import checks, precision
-from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import gradients, rates
 from bagua_jax.algorithms._cosine_exchange import cosine_averaging
@@ -27,7 +26,6 @@ from bagua_jax.primitives import AxisName, Errors, _owned
 __all__ = ["DeMoState", "demo"]
 
 
-@older_fields("count momentum")  # fields as of commit 2ad59cb
 class DeMoState(NamedTuple):
     """State of :func:`demo`."""
 

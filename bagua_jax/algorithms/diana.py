@@ -10,7 +10,7 @@ import optax
 from bagua_jax import branches, buckets, primitives, resizing
 from bagua_jax._internal import checks, precision
 from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import gradients
+from bagua_jax.algorithms import _one_copy, gradients
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.error_feedback import Memory
@@ -30,6 +30,7 @@ class TrackerState(NamedTuple):
     tracker: optax.Updates
     # h, the mean of the trackers; like params, float32, equal on all workers.
     mean_tracker: optax.Updates
+    stamp: jax.Array | None  # who wrote this state, for a restart from one device
 
     def resized(self, like, params, workers):
         """Set every tracker to the mean tracker, which does not change."""
@@ -37,13 +38,13 @@ class TrackerState(NamedTuple):
             (self.count, self.key, self.mean_tracker), workers
         )
         tracker = _owned.for_workers(mean_tracker, like.tracker)
-        return TrackerState(count, key, tracker, mean_tracker)
+        stamp = optax.tree.zeros_like(like.stamp)
+        return TrackerState(count, key, tracker, mean_tracker, stamp)
 
 
 @algorithm(
     "gradient",
     sampling=Sampling(means={"mean_tracker": "tracker"}),
-    _needs_every_state=True,
 )
 def diana(
     compressor: Compressor,
@@ -82,8 +83,8 @@ def diana(
 
     State:
         One tree like params for the worker's shift, worker-local, and one for the mean
-        shift, equal on all workers. Checkpoint both. ``bagua_jax.resize`` keeps the
-        mean shift, from which every worker continues.
+        shift, equal on all workers. ``bagua_jax.resize`` keeps the mean shift, from
+        which every worker continues.
         If a worker fails (``gone=`` in ``resize``), nothing is lost; every worker has
         the mean tracker.
 
@@ -165,6 +166,7 @@ def difference_coding(
             key=jax.random.key(seed),
             tracker=storage.zeros(params),
             mean_tracker=precision.zeros(params),
+            stamp=None,
         )
 
     def step(grads, state, params, plan):
@@ -201,6 +203,12 @@ def difference_coding(
             batched=True,
         )
         count = branches.increment(state.count)
-        return estimate, TrackerState(count, state.key, *trackers)
+        return estimate, TrackerState(count, state.key, *trackers, stamp=None)
 
-    return gradients.transform(caller, init, step, axis_name, bucket_bytes)
+    def recover(state, restart, params):
+        mean = _owned.in_form_of(state.tracker, state.mean_tracker)
+        tracker = restart.of_shard(axis_name).cancelling(state.tracker, mean)
+        return state._replace(tracker=tracker)
+
+    tx = gradients.transform(caller, init, step, axis_name, bucket_bytes)
+    return _one_copy.recovering(tx, recover, axis_name, caller)

@@ -10,7 +10,6 @@ from jax.typing import ArrayLike
 
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks, outer_sgd
-from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._internal.worker_weights import is_one
 from bagua_jax._storage import warn_of_zeros
@@ -26,13 +25,6 @@ from bagua_jax.primitives import AxisName, Errors
 __all__ = ["DiLoCoState", "diloco", "outer_steps"]
 
 
-def _migrate_velocity(old, like):
-    """Convert an old state, whose outer optimizer was always Nesterov momentum."""
-    return {"outer_state": [{"trace": old["outer_velocity"]}]}
-
-
-# Fields as of commit 2ad59cb.
-@older_fields("count key anchor outer_velocity error", _migrate_velocity)
 class DiLoCoState(NamedTuple):
     """State of :func:`diloco`; trees like params in float32, typed varying."""
 
@@ -44,11 +36,6 @@ class DiLoCoState(NamedTuple):
     # worker-local.
     error: Errors
     codec: tuple[Any, ...]  # a stateful compressor's state for each bucket
-
-    @property
-    def outer_velocity(self) -> optax.Updates | None:
-        """The momentum of the outer optimizer; None if it has none."""
-        return optax.tree.get(self.outer_state, "trace")
 
 
 def _check_config(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> None:

@@ -8,7 +8,7 @@ import optax
 
 from bagua_jax import branches, buckets, resizing
 from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import weights
+from bagua_jax.algorithms import _one_copy, weights
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
@@ -22,32 +22,29 @@ class EcdPsgdState(NamedTuple):
     """State of :func:`ecd_psgd`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
+    # The weighted sum of the estimates y_j of the neighbours' models, sum_j W_ij y_j,
+    # minus this worker's model; 0 at first. Like params in float32, worker-local.
+    offset: optax.Params
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    # The weighted sum of the estimates y_j of the neighbours' models, sum_j W_ij y_j;
-    # initially the model x_0. It is like params in float32, worker-local.
-    mixed_estimates: optax.Params
+    stamp: jax.Array | None  # who wrote this state, for a restart from one device
 
-    def _shifted(self, errors):
-        """Follow the rounding of the model, which later steps would extrapolate."""
-        errors = _owned.in_form_of(self.mixed_estimates, errors)
-        estimates = optax.tree.add(self.mixed_estimates, errors)
-        return self._replace(mixed_estimates=estimates)
+    _is_relative = True  # to the model; `local_training` resets it for a pruned weight
 
     def resized(self, like, params, workers):
-        """Give every worker the mean estimate; after a loss, the new model.
+        """Give every worker the mean offset; after a loss, zero.
 
         The survivors' mean estimate is not their mean model. Every later step would add
         that difference again.
         """
-        if any(leaf.gone for leaf in jax.tree.leaves(self.mixed_estimates)):
-            estimates = _owned.for_workers(params, like.mixed_estimates)
+        if any(leaf.gone for leaf in jax.tree.leaves(self.offset)):
+            offset = optax.tree.zeros_like(like.offset)
         else:
-            estimates = _owned.mean(self.mixed_estimates, like.mixed_estimates, workers)
+            offset = _owned.mean(self.offset, like.offset, workers)
         count, key = resizing.mean((self.count, self.key), workers)
-        return EcdPsgdState(count, key, estimates)
+        return EcdPsgdState(count, offset, key, optax.tree.zeros_like(like.stamp))
 
 
-@algorithm("weight", "gossip", _needs_every_state=True)
+@algorithm("weight", "gossip")
 def ecd_psgd(
     compressor: Compressor,
     *,
@@ -88,8 +85,8 @@ def ecd_psgd(
         For each bucket one collective-permute of the payload to each neighbour.
 
     State:
-        One tree like params, worker-local, for any number of neighbours. Checkpoint it
-        for every worker. ``bagua_jax.resize`` keeps the mean of the estimates.
+        One tree like params, worker-local, for any number of neighbours: the mixture
+        of the estimates minus the model. ``bagua_jax.resize`` keeps their mean.
         If a worker fails (``gone=`` in ``resize``), its share of the mean model is
         lost.
 
@@ -143,28 +140,29 @@ def ecd_psgd(
     def init(params):
         return EcdPsgdState(
             count=jnp.zeros([], jnp.int32),
+            offset=storage.zeros(params),
             key=jax.random.key(seed),
-            mixed_estimates=storage.copy(params),
+            stamp=None,
         )
 
     def step(updates, state, params, plan):
-        warn_of_zeros(caller, axis_name, state.mixed_estimates)
+        warn_of_zeros(caller, axis_name, state.offset)
         mixing = graph().steps[0]
         count = branches.increment(state.count)
 
-        def gossip(u, x, estimates, key):
+        def gossip(u, x, offset, key):
             check_length(x.size)
             t = count.astype(x.dtype)
-            new = estimates + u
-            z = x + t / 2 * (new - x)
+            move = offset + u
+            z = x + t / 2 * move
             _, mixed = weights.send(z, compressor, mixing, axis_name, key)
-            return new, estimates + 2 / t * (mixed - estimates)
+            return x + move, 2 / t * (mixed - x - offset) - u
 
-        x, estimates = weights.exchange(
+        x, offset = weights.exchange(
             gossip,
             weights.worker_copy(updates, axis_name),
             weights.worker_copy(params, axis_name),
-            state.mixed_estimates,
+            state.offset,
             plan=plan,
             batched=True,
             axis_name=axis_name,
@@ -172,8 +170,11 @@ def ecd_psgd(
             padding=compressor.facts.padding,
             keys=jax.random.fold_in(state.key, state.count),
         )
-        return x, EcdPsgdState(count, state.key, estimates)
+        return x, EcdPsgdState(count, offset, state.key, None)
 
-    return weights.transform_updates(
-        caller, init, step, axis_name, bucket_bytes, model_copy="mixed_estimates"
-    )
+    def recover(state, restart, params):
+        offset = restart.of_shard(axis_name).cancelling(state.offset)
+        return state._replace(offset=offset)
+
+    tx = weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
+    return _one_copy.recovering(tx, recover, axis_name, caller)

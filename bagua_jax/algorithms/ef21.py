@@ -12,7 +12,7 @@ from bagua_jax.primitives import AxisName
 __all__ = ["ef21"]
 
 
-@algorithm("gradient", _needs_every_state=True)
+@algorithm("gradient")
 def ef21(
     compressor: Compressor,
     *,

@@ -1,6 +1,6 @@
 """EF21-SGDM: EF21 on momenta, which tolerates the noise of small batches."""
 
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple
 
 import jax
 import optax
@@ -28,15 +28,22 @@ class EF21MomentumState(NamedTuple):
     # h, the mean of the trackers; like params, float32, equal on all workers.
     mean_tracker: optax.Updates
     momentum: optax.Updates  # v_i, like params, float32; worker-local
+    stamp: jax.Array | None  # who wrote this state, for a restart from one device
 
     def resized(self, like, params, workers):
         """Resize the trackers as in EF21, and keep the mean momentum."""
-        sent, new = TrackerState(*self[:4]), TrackerState(*like[:4])
-        momentum = resizing.mean(self.momentum, workers)
-        return EF21MomentumState(*sent.resized(new, params, workers), momentum)
+        sent = self._trackers().resized(like._trackers(), params, workers)
+        return _joined(sent, resizing.mean(self.momentum, workers))
+
+    def _trackers(self) -> TrackerState:
+        return TrackerState(*self[:4], stamp=self.stamp)
 
 
-@algorithm("gradient", check=own_momentum.check, _needs_every_state=True)
+def _joined(trackers: Any, momentum: optax.Updates) -> EF21MomentumState:
+    return EF21MomentumState(**trackers._asdict(), momentum=momentum)
+
+
+@algorithm("gradient", check=own_momentum.check)
 def ef21_sgdm(
     compressor: Compressor,
     *,
@@ -121,15 +128,13 @@ def ef21_sgdm(
 
     def init(params):
         zeros = primitives.worker_local(precision.zeros(params), axis_name)
-        return EF21MomentumState(
-            *cast(TrackerState, ef21.init(precision.zeros(params))), zeros
-        )
+        return _joined(ef21.init(precision.zeros(params)), zeros)
 
     def step(grads, state, params, plan):
         own_momentum.check_chain(caller, momentum, grads)
         grads = precision.wide(grads)
         velocity = optax.tree.update_moment(grads, state.momentum, momentum, 1)
-        estimate, sent = ef21.update(velocity, TrackerState(*state[:4]))
-        return estimate, EF21MomentumState(*cast(TrackerState, sent), velocity)
+        estimate, sent = ef21.update(velocity, state._trackers())
+        return estimate, _joined(sent, velocity)
 
     return gradients.transform(caller, init, step, axis_name, bucket_bytes)

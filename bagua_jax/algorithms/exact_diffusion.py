@@ -2,11 +2,10 @@
 
 from typing import NamedTuple
 
+import jax
 import optax
 
-from bagua_jax import buckets
-from bagua_jax._internal import precision
-from bagua_jax._internal.old_versions import residuals
+from bagua_jax import buckets, resizing
 from bagua_jax.algorithms._diffusion import corrected_gossip
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -15,24 +14,24 @@ from bagua_jax.topologies import Topology
 __all__ = ["ExactDiffusionState", "exact_diffusion"]
 
 
-@residuals.fitting_specs
 class ExactDiffusionState(NamedTuple):
-    """State of :func:`exact_diffusion`; ``init`` adds the field ``residual``."""
+    """State of :func:`exact_diffusion`."""
 
-    # psi: the last step's model plus its update, before mixing; initially x_0. It is
-    # like params in float32, worker-local.
-    adapted: optax.Params
+    count: jax.Array  # [] int32, steps taken; equal on all workers
+    # What the last mixing added, x_t - (x_{t-1} + u_{t-1}); initially 0. It is like
+    # params in float32, worker-local, and its mean over the workers is 0.
+    correction: optax.Params
+    stamp: jax.Array | None  # who wrote this state, for a restart from one device
 
-    def _shifted(self, errors):
-        """Follow the rounding of the model, which every later step would repeat."""
-        return self._replace(adapted=optax.tree.add(self.adapted, errors))
+    _is_relative = True  # to the model; `local_training` resets it for a pruned weight
 
     def resized(self, like, params, workers):
         """Start the correction again: those that are left do not add up to zero."""
-        return self._replace(adapted=precision.copy(params))
+        count = resizing.mean(self.count, workers)
+        return ExactDiffusionState(count, *optax.tree.zeros_like(like[1:]))
 
 
-@algorithm("weight", "gossip", _needs_every_state=True)
+@algorithm("weight", "gossip")
 def exact_diffusion(
     *,
     axis_name: AxisName,
@@ -52,18 +51,13 @@ def exact_diffusion(
         topology: W, symmetric, doubly stochastic and the same on all steps; a name or a
             ``Topology``.
 
-    Returns:
-        All workers must start from equal params. Load weights before ``init``, or call
-        it again afterwards: the state has no counter that tells the first update.
-
     Communication:
         For each bucket one collective-permute of float32 to each neighbour, or one
         all-reduce for ``"complete"``, as in ``decentralized``.
 
     State:
-        Two trees like params, worker-local. The correction is ``params - adapted``
-        plus ``residual``, the rounding error of that difference. ``bagua_jax.resize``
-        sets the correction to zero.
+        One tree like params, the correction, worker-local. ``bagua_jax.resize`` sets it
+        to zero.
         If a worker fails (``gone=`` in ``resize``), its share of the mean model is
         lost.
 

@@ -8,9 +8,8 @@ import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
 from bagua_jax._internal import precision
-from bagua_jax._internal.old_versions import residuals
 from bagua_jax._internal.workarounds.fusion import no_fuse
-from bagua_jax.algorithms import rates, weights
+from bagua_jax.algorithms import _one_copy, _residuals, rates, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
@@ -18,7 +17,6 @@ from bagua_jax.topologies import Topology
 __all__ = ["GradientTrackingState", "gradient_tracking"]
 
 
-@residuals.fitting_specs
 class GradientTrackingState(NamedTuple):
     """State of :func:`gradient_tracking`."""
 
@@ -26,15 +24,16 @@ class GradientTrackingState(NamedTuple):
     # The tracked gradient minus the local gradient of the last step, W y - g; initially
     # 0. Like params, float32, worker-local.
     correction: optax.Updates
+    residual: optax.Updates  # the rounding error of the correction
+    stamp: jax.Array | None  # who wrote this state, for a restart from one device
 
     def resized(self, like, params, workers):
         """Reset the corrections to 0, which is their mean."""
-        (count,) = resizing.mean((self.count,), workers)
-        zeros = jax.tree.map(jnp.zeros_like, like.correction)
-        return self._make((count, zeros))
+        count = resizing.mean(self.count, workers)
+        return GradientTrackingState(count, *optax.tree.zeros_like(like[1:]))
 
 
-@algorithm("local optimizer", "gossip", _needs_every_state=True, _rate_is_last=True)
+@algorithm("local optimizer", "gossip", _rate_is_last=True)
 def gradient_tracking(
     learning_rate: optax.ScalarOrSchedule,
     *,
@@ -103,22 +102,26 @@ def gradient_tracking(
 
     def init(params):
         count = jnp.zeros([], jnp.int32)
-        correction = primitives.worker_local(precision.zeros(params), axis_name)
-        return residuals.start(GradientTrackingState._make((count, correction)))
+        zeros = precision.zeros(params), precision.zeros(params)
+        correction, residual = primitives.worker_local(zeros, axis_name)
+        return GradientTrackingState(count, correction, residual, None)
 
     def step(updates, state, params, plan):
         primitives.require_local(updates, axis_name, caller)
         # The correction is as large as a gradient, while y vanishes at the optimum.
         (descent,) = plan.map(lambda g: (no_fuse(-g),), precision.wide(updates))
-        residual = residuals.read(state, caller)
-        y = jax.tree.map(residuals.join, state.correction, descent, residual)
+        y = jax.tree.map(_residuals.join, state.correction, descent, state.residual)
         move = optax.tree.scale(jnp.negative(rates.at(learning_rate, state.count)), y)
         both = (weights.adapt(params, move, axis_name), y)
         messages = buckets.plan(both, bucket_bytes, axis_name)
         x, mixed = weights.mix(both, messages, graph(), axis_name, state.count)
-        correction, _, residual = plan.map(residuals.split, descent, mixed)
+        correction, _, residual = plan.map(_residuals.split, descent, mixed)
         count = branches.increment(state.count)
-        state = state._replace(count=count, correction=correction)
-        return x, residuals.write(state, residual)
+        return x, GradientTrackingState(count, correction, residual, None)
 
-    return weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
+    def recover(state, restart, params):
+        correction, residual = restart.cancelling((state.correction, state.residual))
+        return state._replace(correction=correction, residual=residual)
+
+    tx = weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
+    return _one_copy.recovering(tx, recover, axis_name, caller)

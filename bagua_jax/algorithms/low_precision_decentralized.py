@@ -1,5 +1,6 @@
 """Low-precision decentralized training: compressed differences between neighbours."""
 
+from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -10,7 +11,7 @@ from bagua_jax import branches, buckets, primitives, resizing, topologies
 from bagua_jax._internal import checks
 from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import weights
+from bagua_jax.algorithms import _one_copy, weights
 from bagua_jax.compressors import Compressor, compatibility, minmax_uint8
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
@@ -29,16 +30,18 @@ class LowPrecisionDecentralizedState(NamedTuple):
     # neighbour's model for each entry of the topology's `sends`. Each is like params in
     # float32, and worker-local.
     replicas: tuple[optax.Params, ...]
+    stamp: jax.Array | None  # who wrote this state, for a restart from one device
 
     def resized(self, like, params, workers):
         """Make every replica the mean of the public models."""
         public = _owned.mean(self.replicas[0], like.replicas[0], workers)
         count, key = resizing.mean((self.count, self.key), workers)
         replicas = (public,) * len(like.replicas)
-        return LowPrecisionDecentralizedState(count, key, replicas)
+        stamp = optax.tree.zeros_like(like.stamp)
+        return LowPrecisionDecentralizedState(count, key, replicas, stamp)
 
 
-@algorithm("weight", "gossip", _needs_every_state=True)
+@algorithm("weight", "gossip")
 def low_precision_decentralized(
     compressor: Compressor = minmax_uint8(),  # noqa: B008  (immutable)
     *,
@@ -83,8 +86,7 @@ def low_precision_decentralized(
         neighbour: with 8 bits per element, a quarter of the bytes of ``decentralized``.
 
     State:
-        1 + (number of neighbours) trees like params, worker-local. Checkpoint them for
-        every worker: replicas that differ from their originals do not recover.
+        1 + (number of neighbours) trees like params, worker-local.
         ``bagua_jax.resize`` keeps the mean of the public models.
         If a worker fails (``gone=`` in ``resize``), its share of the mean model is
         lost.
@@ -123,6 +125,7 @@ def low_precision_decentralized(
             count=jnp.zeros([], jnp.int32),
             key=jax.random.key(seed),
             replicas=tuple(storage.copy(params) for _ in range(copies)),
+            stamp=None,
         )
 
     def step(x, state, plan):
@@ -153,11 +156,31 @@ def low_precision_decentralized(
         trees = x, *state.replicas
         x, *replicas = branches.update_every(due, local_steps, exchange, trees)
         count = branches.increment(state.count)
-        return x, LowPrecisionDecentralizedState(count, state.key, tuple(replicas))
+        return x, state._replace(count=count, replicas=tuple(replicas))
 
-    return weights.transform(
+    def recover(state, restart, params):
+        restart = restart.of_shard(axis_name)
+
+        def fit(replicas):
+            """The keeper's replicas show its neighbours; all others are like it."""
+            sources = _one_copy.sources(graph().steps[0])
+            known = jnp.append(restart.keeper, sources[restart.keeper])
+            wanted = jnp.append(restart.index, sources[restart.index])
+            slots = (wanted[:, None] == known[None]).argmax(1)
+            slots = jnp.where(restart.keeper < 0, len(replicas), slots)
+            model = weights.worker_copy(params, axis_name)
+            choices = *replicas, _owned.in_form_of(replicas[0], model)
+            pick = lambda k: jax.tree.map(partial(jax.lax.select_n, k), *choices)  # noqa: E731
+            return tuple(map(pick, slots))
+
+        if params is None:  # the step refuses that
+            return state
+        return state._replace(replicas=restart.if_copy(fit, state.replicas))
+
+    tx = weights.transform(
         caller, init, step, axis_name, bucket_bytes, model_copy=SharedCopy("replicas")
     )
+    return _one_copy.recovering(tx, recover, axis_name, caller)
 
 
 def _num_neighbours(topology: str | Topology, axis_name: AxisName, caller: str) -> int:

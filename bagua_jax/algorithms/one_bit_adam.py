@@ -8,7 +8,6 @@ import optax
 
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision
-from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import _stale_variance, gradients, moments
 from bagua_jax.compressors import Compressor, compatibility, sign
@@ -19,7 +18,6 @@ from bagua_jax.primitives import AxisName, Errors
 __all__ = ["OneBitAdamState", "one_bit_adam"]
 
 
-@older_fields("count mu nu error")  # fields as of commit 2ad59cb
 class OneBitAdamState(NamedTuple):
     """State of :func:`one_bit_adam`."""
 

@@ -9,7 +9,6 @@ import optax
 
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision
-from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import _stale_variance, gradients, moments, rates
 from bagua_jax.compressors import Compressor, compatibility, sign
@@ -21,15 +20,6 @@ from bagua_jax.primitives import AxisName, Errors
 __all__ = ["OneBitLambState", "one_bit_lamb"]
 
 
-def _migrate_layers(old, like):
-    """Convert an old state: three vectors [leaves] become one array [3] per leaf."""
-    numbers = jnp.stack([old["scale"], old["ratio"], old["factor"]], axis=-1)
-    leaves = jnp.unstack(numbers, axis=-2)
-    return {"layers": jax.tree.unflatten(jax.tree.structure(like.mu), leaves)}
-
-
-# Fields as of commit 2ad59cb.
-@older_fields("count mu nu frozen scale ratio factor error", _migrate_layers)
 class OneBitLambState(NamedTuple):
     """State of :func:`one_bit_lamb`; equal on all workers, except for the errors."""
 
@@ -43,11 +33,6 @@ class OneBitLambState(NamedTuple):
     # the warm-up.
     layers: optax.Updates
     error: Errors  # both fields are like params in float32, and worker-local
-
-    # Each property collects one of the three numbers from all leaves: [leaves] float32.
-    scale = property(lambda self: _statistic_per_leaf(self.layers, 0))
-    ratio = property(lambda self: _statistic_per_leaf(self.layers, 1))
-    factor = property(lambda self: _statistic_per_leaf(self.layers, 2))
 
 
 @algorithm("optimizer", by_leaf=True)
@@ -295,10 +280,6 @@ def one_bit_lamb(
         )
 
     return gradients.transform(caller, init, update, axis_name, bucket_bytes)
-
-
-def _statistic_per_leaf(layers: Any, index: int) -> jax.Array:
-    return jnp.stack([x[..., index] for x in jax.tree.leaves(layers)], axis=-1)
 
 
 def _sum_squares(tree: Any) -> Any:

@@ -17,7 +17,7 @@ from bagua_jax._internal.workarounds.products import (
     matmul,
     transposed_matmul,
 )
-from bagua_jax.algorithms import gradients
+from bagua_jax.algorithms import _one_copy, gradients
 from bagua_jax.algorithms._kernel_layouts import warn_of_outputs_first
 from bagua_jax.algorithms._lost_rows import mean_or_zeros
 from bagua_jax.averaging import mean_together
@@ -41,6 +41,7 @@ class PowerSGDState(NamedTuple):
     basis: optax.Updates
     # Like params, float32, worker-local; zero for leaves that are sent exactly.
     error: optax.Updates
+    stamp: jax.Array | None  # who wrote this state, for a restart from one device
 
     def resized(self, like, params, workers):
         """Keep the mean error, unless a worker is lost."""
@@ -50,7 +51,8 @@ class PowerSGDState(NamedTuple):
             basis,
             like.basis,
         )
-        return PowerSGDState(count, basis, mean_or_zeros(self.error, workers))
+        error = mean_or_zeros(self.error, workers)
+        return PowerSGDState(count, basis, error, optax.tree.zeros_like(like.stamp))
 
     def _emptied(self, width: int) -> "PowerSGDState":
         """Give placeholders the shape [0, rank], by which stored runs are known."""
@@ -65,7 +67,7 @@ class PowerSGDState(NamedTuple):
         return self._replace(basis=jax.tree.map(empty, self.basis))
 
 
-@algorithm("gradient", by_leaf=True, sampling=Sampling(), _needs_every_state=True)
+@algorithm("gradient", by_leaf=True, sampling=Sampling())
 def powersgd(
     *,
     axis_name: AxisName,
@@ -114,7 +116,7 @@ def powersgd(
 
     State:
         Q of each matrix, equal on all workers, and a tree of errors like params,
-        worker-local. Checkpoint both. ``bagua_jax.resize`` keeps the mean error.
+        worker-local. ``bagua_jax.resize`` keeps the mean error.
         If a worker fails (``gone=`` in ``resize``), that mean is lost with it, and all
         errors start from zero; the model is not affected.
 
@@ -242,6 +244,7 @@ def powersgd(
             count=jnp.zeros([], jnp.int32),
             basis=jax.tree.unflatten(structure, bases),
             error=primitives.worker_local(error, axis_name),
+            stamp=None,
         )
 
     def step(grads, state, params, plan):
@@ -302,9 +305,14 @@ def powersgd(
             mean, bases, errors = low_rank_step(results)
         count = branches.increment(state.count)
         bases, errors = structure.unflatten(bases), structure.unflatten(errors)
-        return structure.unflatten(mean), PowerSGDState(count, bases, errors)
+        return structure.unflatten(mean), PowerSGDState(count, bases, errors, None)
+
+    def recover(state, restart, params):
+        # The errors' large parts cancel in their mean, and zero estimates the rest.
+        return state._replace(error=restart.cancelling(state.error))
 
     tx = gradients.transform(caller, init, step, axis_name)
+    tx = _one_copy.recovering(tx, recover, axis_name, caller)
     return traits.declare(tx, traits.Traits(hides_nothing=True, stays_finite=True))
 
 

@@ -8,12 +8,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from bagua_jax import buckets, primitives
+from bagua_jax import branches, buckets, primitives, resizing
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import weights
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, _owned
+from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
 
 __all__ = ["RelaySGDState", "relay_sgd"]
@@ -25,15 +25,18 @@ _MAX_DEGREES = {"path": 2, "binary_tree": 3}
 class RelaySGDState(NamedTuple):
     """State of :func:`relay_sgd`."""
 
+    count: jax.Array  # [] int32, steps taken; equal on all workers
     # For each neighbour, the mean model of all workers on that neighbour's side of the
-    # tree, x_0 at first. Each is like params in float32, and worker-local.
-    heard: tuple[optax.Params, ...]
+    # tree, minus this worker's model; 0 at first. Each is like params in float32, and
+    # worker-local.
+    offsets: tuple[optax.Params, ...]
+
+    _is_relative = True  # to the model; `local_training` resets it for a pruned weight
 
     def resized(self, like, params, workers):
         """Replace all messages by the new model, as at the start."""
-        return RelaySGDState(
-            tuple(_owned.for_workers(params, heard) for heard in like.heard)
-        )
+        count = resizing.mean(self.count, workers)
+        return RelaySGDState(count, optax.tree.zeros_like(like.offsets))
 
 
 @algorithm("weight", "gossip")
@@ -68,10 +71,6 @@ def relay_sgd(
             tree: connected, both ways, n-1 edges, the same on all steps. Its weights do
             not matter.
 
-    Returns:
-        All workers must start from equal params. Load weights before ``init``, or call
-        it again afterwards: the state has no counter that tells the first update.
-
     Communication:
         Each worker sends a different message to each neighbour: for each bucket and
         permutation of the tree one collective-permute of float32. On average a worker
@@ -79,8 +78,8 @@ def relay_sgd(
 
     State:
         As many worker-local trees like params as the largest number of neighbours of
-        any worker. Checkpoint them for every worker. ``bagua_jax.resize`` replaces them
-        by the mean model.
+        any worker: the last messages minus the worker's model. ``bagua_jax.resize``
+        sets them to zero.
         If a worker fails (``gone=`` in ``resize``), its share of the mean model is
         lost.
 
@@ -136,33 +135,39 @@ def relay_sgd(
             slots = len(topology.steps[0].sends)
         else:
             slots = _MAX_DEGREES[topology]  # the number of workers may be unknown here
-        return RelaySGDState(
-            heard=tuple(storage.copy(params, is_renewed=False) for _ in range(slots))
-        )
+        offsets = tuple(storage.zeros(params) for _ in range(slots))
+        return RelaySGDState(jnp.zeros([], jnp.int32), offsets)
 
-    def step(x, state, plan):
-        warn_of_zeros(caller, axis_name, *state.heard)
+    def step(updates, state, params, plan):
+        warn_of_zeros(caller, axis_name, *state.offsets)
         tree = graph()
         mixing, peers = tree.steps[0], primitives.peer_axis(axis_name)
         links = [mixing._replace(sends=(send,)) for send in mixing.sends]
         index = primitives.axis_index(peers, caller)
         *messages, average = jnp.asarray(_relay_weights(tree))[index]
 
-        def relay(x, *heard):
-            known = [x, *heard]
-            received = []
+        def relay(x, before, *offsets):
+            known = [x, *(before + offset for offset in offsets)]
+            heard = []
             for shares, link in zip(messages, links, strict=True):
                 message = _weighted_sum(shares, known)
-                received += primitives.neighbours(message, link, axis_name=peers)
-            return _weighted_sum(average, [x, *received]), *received
+                heard += primitives.neighbours(message, link, axis_name=peers)
+            x = _weighted_sum(average, [x, *heard])
+            return x, *(message - x for message in heard)
 
-        used, unused = state.heard[: len(links)], state.heard[len(links) :]
-        x, *heard = weights.exchange(
-            relay, x, *used, plan=plan, axis_name=axis_name, caller=caller
+        used, unused = state.offsets[: len(links)], state.offsets[len(links) :]
+        x, *offsets = weights.exchange(
+            relay,
+            weights.adapt(params, updates, axis_name),
+            weights.worker_copy(params, axis_name),
+            *used,
+            plan=plan,
+            axis_name=axis_name,
+            caller=caller,
         )
-        return x, RelaySGDState((*heard, *unused))
+        return x, RelaySGDState(branches.increment(state.count), (*offsets, *unused))
 
-    return weights.transform(caller, init, step, axis_name, bucket_bytes)
+    return weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
 
 
 def _weighted_sum(shares: jax.Array, models: list[jax.Array]) -> jax.Array:

@@ -10,7 +10,6 @@ import optax
 
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks, outer_sgd
-from bagua_jax._internal.old_versions.layouts import hidden_fields, older_fields
 from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._storage import warn_of_zeros
 from bagua_jax.algorithms import weights
@@ -19,13 +18,12 @@ from bagua_jax.averaging import Plan, averaging, merge
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Late, algorithm
 from bagua_jax.error_feedback import ErrorFeedback, Memory
-from bagua_jax.primitives import AxisName, Errors, _owned
+from bagua_jax.primitives import AxisName, Errors
 from bagua_jax.stacking import layers_of
 
 __all__ = ["Fragment", "StreamingDiLoCoState", "streaming_diloco"]
 
 
-@hidden_fields("error")
 class Fragment(NamedTuple):
     """State of one fragment; trees like params, with ``None`` for other leaves."""
 
@@ -36,15 +34,6 @@ class Fragment(NamedTuple):
     codec: tuple[Any, ...]  # a stateful compressor's state for each bucket
 
 
-def _migrate_to_fragments(old, like):
-    """Convert an old state: give each fragment its leaves of the whole trees."""
-    outer_state = [{"trace": old["outer_velocity"]}]
-    fragment = {"outer_state": outer_state, "error": old["error"]}
-    return {"fragments": [fragment] * len(like.fragments)}
-
-
-# Fields as of commit 2ad59cb.
-@older_fields("count key anchor outer_velocity error", _migrate_to_fragments)
 class StreamingDiLoCoState(NamedTuple):
     """State of :func:`streaming_diloco`."""
 
@@ -52,18 +41,6 @@ class StreamingDiLoCoState(NamedTuple):
     key: jax.Array  # [] typed PRNG key; equal on all workers
     anchor: optax.Params  # theta, the outer model; equal on all workers, typed varying
     fragments: tuple[Fragment, ...]
-
-    @property
-    def outer_velocity(self) -> optax.Updates | None:
-        """The momenta of all fragments, like params; None if there are none."""
-        traces = [optax.tree.get(x.outer_state, "trace") for x in self.fragments]
-        return _join_fragments(self.anchor, traces)
-
-    @property
-    def error(self) -> Errors:
-        """The compression errors of all fragments; each is like params, or None."""
-        sides = zip(*(x.error for x in self.fragments), strict=True)
-        return Errors(*(_join_fragments(self.anchor, parts) for parts in sides))
 
 
 def _check_config(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> None:
@@ -345,24 +322,3 @@ def _put_fragment(
 def _layer_slice(p: int, owner: np.ndarray) -> slice:
     """Select the layers of fragment p: p, p + P, p + 2P, ... of P fragments."""
     return slice(p, None, int(owner.max()) + 1)
-
-
-def _join_fragments(whole: Any, parts: Sequence[Any]) -> Any:
-    """Join all fragments into a tree like ``whole``; None if they are None."""
-    if parts[0] is None:
-        return None
-    if small := [part for part in parts if isinstance(part, _owned.Owned)]:
-        return _owned.joined(small)
-
-    def join(like, *pieces):
-        pieces = [x for x in pieces if x is not None]
-        if len(pieces) == 1:
-            return pieces[0]
-        # A stacked leaf: fragment p has its layers p, p + P, p + 2P, ...
-        axis = next(i for i, d in enumerate(like.shape) if d != pieces[0].shape[i])
-        layers = np.arange(like.shape[axis])
-        order = np.concatenate([layers[p :: len(pieces)] for p in range(len(pieces))])
-        return jnp.take(jnp.concatenate(pieces, axis), np.argsort(order), axis)
-
-    leaves, structure = jax.tree.flatten(whole)
-    return structure.unflatten(map(join, leaves, *map(structure.flatten_up_to, parts)))

@@ -10,7 +10,6 @@ from jax import lax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision, restarts
 from bagua_jax._internal.in_optax import place
-from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import _stale_variance, moments, rates, weights
@@ -22,7 +21,6 @@ from bagua_jax.primitives import AxisName, Errors
 __all__ = ["ZeroOneAdamState", "zero_one_adam"]
 
 
-@older_fields("count mu nu moved rates anchor error")  # fields as of commit 2ad59cb
 class ZeroOneAdamState(NamedTuple):
     """State of :func:`zero_one_adam`; trees like params in float32."""
 

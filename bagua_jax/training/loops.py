@@ -15,7 +15,6 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import primitives
 from bagua_jax._internal import mesh_axes, remainders, replication, structures
 from bagua_jax._internal.jaxprs import collectives
-from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.training._per_worker import (
     branching,
     home_mesh,
@@ -119,11 +118,7 @@ def make(
         replicated = [P()] * len(jax.tree.leaves(args))
         return mapping.run(workers, init, args, replicated, specs)
 
-    def specs_of(state):
-        return added_fields.match(carried.specs, state, lambda _: workers.spec)
-
     def advance(*args):
-        specs = specs_of(args[0])
         arg_specs = flat_specs(workers, args, (specs, *in_specs), caller)
         traced = example_traced
         if _trace_signature(args, arg_specs) != example:
@@ -158,19 +153,19 @@ def make(
         leaves, structure = jax.tree.flatten_with_path(state)
         # A state from a plain init has no worker axes before its first step.
         of_one = {path: x.shape for path, x in jax.tree.leaves_with_path(types)}
-        pairs = zip(leaves, spec_leaves(specs_of(state)), strict=True)
+        pairs = zip(leaves, spec_leaves(specs), strict=True)
         return structure.unflatten(
             x if spec == P() or x.shape == of_one.get(path) else average(x)
             for (path, x), spec in pairs
         )
 
     def stack(state):
-        shapes = jax.tree.leaves(added_fields.match(types, state))
+        shapes = jax.tree.leaves(types)
         found = [
             workers.spec if np.ndim(x) > t.ndim else P()
             for x, t in zip(jax.tree.leaves(state), shapes, strict=True)
         ]
-        return mapping.run(workers, lambda s: s, (state,), found, specs_of(state))
+        return mapping.run(workers, lambda s: s, (state,), found, specs)
 
     def on(others):
         if others.axis_name != workers.axis_name:
@@ -196,7 +191,7 @@ def make(
     for function, like in ((advance, step), (start, init)):
         function.__name__ = getattr(like, "__name__", function.__name__)
         function.__doc__ = like.__doc__
-    compiled = _compile_step(workers, advance, specs_of, donate)
+    compiled = _compile_step(workers, advance, specs, donate)
     may_crash = donate and isinstance(workers.mesh, Mesh)
     return Loop(
         init=meshes.jit(workers, start),
@@ -430,7 +425,7 @@ def _reduce_output(x: jax.Array, kind: Any, axis_name: Any) -> jax.Array:
 def _compile_step(
     workers: Any,
     advance: Callable[..., Any],
-    specs_of: Callable[[Any], Any],
+    specs: Any,
     donate: bool,
 ) -> Any:
     """Compile a step that keeps the shardings that the state has in the first call."""
@@ -439,7 +434,7 @@ def _compile_step(
 
     def jit(step, pinned):
         def shardings_of(state, results):
-            return _shardings_at_home(workers, state, specs_of(state), pinned, results)
+            return _shardings_at_home(workers, state, specs, pinned, results)
 
         return home_mesh.jit(workers, step, shardings_of, **options)
 

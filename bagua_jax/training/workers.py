@@ -13,7 +13,6 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import mesh_axes, warning
-from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.primitives import AxisName
 from bagua_jax.training import loops
 from bagua_jax.training._per_worker import mapping, meshes, spmd_checks
@@ -342,8 +341,7 @@ class Workers:
             if workers is not self:
                 leaves, structure = jax.tree.flatten(args)
                 args = structure.unflatten(map(workers._entering, leaves, specs))
-            fitted = lambda *args: added_fields.match(fn(*args), out_specs)  # noqa: E731
-            return mapping.run(workers, fitted, args, specs, out_specs)
+            return mapping.run(workers, fn, args, specs, out_specs)
 
         compiled = meshes.jit(self, functools.partial(run, self))
         users, _ = self._in_users_program

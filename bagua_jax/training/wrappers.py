@@ -9,7 +9,7 @@ import optax
 from bagua_jax import branches
 from bagua_jax._internal import checks, mesh_axes, precision, replication
 from bagua_jax._internal.in_optax import per_worker
-from bagua_jax._internal.old_versions.layouts import older_fields
+from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.replication import AxisName
 from bagua_jax.training._per_worker import sample_weights
 
@@ -114,19 +114,13 @@ def local(
     return optax.GradientTransformationExtraArgs(tx.init, update_fn)
 
 
-def _fill_unknown_weight(old, like):
-    """Set the weight to -1 (unknown) in a state that an earlier version saved."""
-    return {"weight": jnp.full_like(like.weight, -1)}
-
-
-@older_fields("micro_step accumulated inner_state", _fill_unknown_weight)  # v0.2 fields
 class AccumulateState(NamedTuple):
     """State of :func:`accumulate`."""
 
     micro_step: jax.Array  # [] int32, micro-batches since the last step
     accumulated: optax.Updates  # like params, float32, worker-local mean gradient
     inner_state: Any
-    weight: Any = -1.0  # [] float32, total weight of these micro-batches; -1: unknown
+    weight: jax.Array  # [] float32, total weight of these micro-batches
 
 
 def accumulate(
@@ -210,6 +204,7 @@ def accumulate(
     def update_fn(
         updates, state, params=None, *, weight=None, flush=False, **extra_args
     ):
+        layouts.refuse_old(state, "accumulate")
         if flush is True:  # the gradients are ignored, and need not be varying
             updates, weight = optax.tree.cast_like(state.accumulated, updates), 0
         # Trace the inner transform on the incoming gradients, so that it can reject
@@ -225,7 +220,7 @@ def accumulate(
             due = jnp.where(flush, seen > 1, due)
             seen, total, mean = jax.tree.map(
                 lambda old, new: jnp.where(flush, old, new),
-                (state.micro_step, getattr(state, "weight", -1.0), state.accumulated),
+                (state.micro_step, state.weight, state.accumulated),
                 (seen, total, mean),
             )
 
@@ -273,11 +268,7 @@ def _weight_of(updates: optax.Updates, given: Any) -> jax.Array:
 
 def _add_gradient(state: AccumulateState, gradient: optax.Updates, weight: jax.Array):
     """Add a micro-batch; return the new weight and mean."""
-    # A state from an earlier version has no weight. Assume that each of its
-    # micro-batches had the same weight as this one.
-    before = getattr(state, "weight", -1)
-    before = jnp.where(before < 0, state.micro_step * weight, before)
-    total, has_weight = before + weight, weight > 0
+    total, has_weight = state.weight + weight, weight > 0
     parts = total / jnp.where(has_weight, weight, 1)
 
     def add(a, g):

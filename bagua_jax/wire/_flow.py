@@ -16,7 +16,7 @@ import numpy as np
 import optax
 
 from bagua_jax._internal import jaxprs, link_notes
-from bagua_jax._internal.extra_args import extra_args, starts_from_init
+from bagua_jax._internal.extra_args import accepting, extra_args, starts_from_init
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax._internal.replication import AxisName, worker_local
@@ -43,7 +43,7 @@ def noted_step(tx: Any, params: Any, axis_name: AxisName) -> None:
         place = zlib.crc32(jax.tree_util.keystr(path).encode())
         return link_notes.on_value(jnp.asarray(x), carry=place, of=path[0].key, age=age)
 
-    old = {"model": params, "state": tx.init(params)}
+    old = {"model": params, "state": accepting(tx).init(params)}
     old = jax.tree.map_with_path(functools.partial(carried, "old"), old)
     x, extra = old["model"], extra_args(gradient("batch"), gradient("full"))
     # Ordered buckets would seem to need each other.

@@ -1,16 +1,13 @@
 """Rounding does not pile up in the sums that algorithms conserve, on any graph."""
 
-import pickle
-
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from flax import serialization
 
-from bagua_jax import Workers, compressors, primitives, saving, topologies
 from bagua_jax import algorithms as alg
+from bagua_jax import compressors, primitives, topologies
 
 STEPS = 30_000
 SIGN = compressors.sign("l1")
@@ -29,6 +26,8 @@ CASES = {
     "diffusion-complete": (alg.exact_diffusion, {"topology": "complete"}, (10,)),
     "diffusion-nodes": (alg.exact_diffusion, {}, (5, 3)),
     "d2-ring": (alg.d2, {"topology": topologies.ring(7, self_weight=0.4)}, (7,)),
+    "relay-tree": (alg.relay_sgd, {}, (7,)),
+    "ecd": (alg.ecd_psgd, {"compressor": compressors.identity()}, (5,)),
     "choco-sign": (
         alg.choco_sgd,
         {"compressor": SIGN, "consensus_step_size": 0.3},
@@ -127,50 +126,3 @@ def test_mixing_equal_vectors_changes_no_bit(graph):
     x = np.tile(np.random.default_rng(0).normal(size=5000).astype("f4"), (graph.n, 1))
     mix = jax.vmap(lambda x: primitives.d_fp_s(x, graph, axis_name="w"), axis_name="w")
     np.testing.assert_array_equal(jax.jit(mix)(x), x)
-
-
-# --- the field residual ---
-
-WITH_RESIDUAL = {
-    "exact_diffusion": alg.exact_diffusion(axis_name="workers"),
-    "choco_sgd": alg.choco_sgd(SIGN, axis_name="workers", consensus_step_size=0.3),
-}
-
-
-@pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])
-@pytest.mark.parametrize("name", WITH_RESIDUAL)
-def test_a_state_with_a_residual_can_be_copied_in_the_usual_ways(name, dtype):
-    tx = WITH_RESIDUAL[name]
-    state = tx.init({"w": jnp.ones(3, dtype)})
-    released = type(state.plain())
-    for copy in (
-        released(*state),
-        released(**state._asdict()),
-        pickle.loads(pickle.dumps(state)),
-        serialization.from_state_dict(state, serialization.to_state_dict(state)),
-        optax.tree.map_params(tx, jnp.copy, state),
-    ):
-        assert jax.tree.structure(copy) == jax.tree.structure(state)
-
-
-@pytest.mark.release_except("exact_diffusion")
-@pytest.mark.parametrize("name", WITH_RESIDUAL)
-def test_a_loop_takes_a_state_without_a_residual_and_names_the_cure(name):
-    tx = WITH_RESIDUAL[name]
-
-    def step(carry, u):
-        updates, state = tx.update(u, carry[1], carry[0])
-        return (carry[0] + updates, state), ()
-
-    moves = jnp.arange(15.0).reshape(5, 3)
-    loop = Workers.simulate(5).loop(
-        lambda: (jnp.ones(3), tx.init(jnp.ones(3))), step, inputs=(moves,)
-    )
-    x, state = loop.step(loop.init(), moves)[0]
-    older = x, state.plain()
-    upgraded = jax.tree.map(jnp.copy, saving.upgrade(older, loop.init()))
-    expected = loop.step(upgraded, moves)[0][0]
-    with pytest.warns(UserWarning, match="no field residual.*saving.upgrade"):
-        (x, state), _ = loop.step(older, moves)
-    assert "residual" not in state._fields
-    np.testing.assert_allclose(x, expected, rtol=1e-6)

@@ -237,10 +237,8 @@ class TestEstimates:
     def test_ecd_psgd_estimates_have_the_derived_variance_at_every_step(self):
         v, d, steps = 0.01, 40_000, 12
         tx = alg.ecd_psgd(self.noisy(v), axis_name=AXIS, topology="path")
-        *_, later, states = steps_of(
-            tx, 1, d, steps, updates=np.zeros((steps, 1, d), "f4")
-        )
-        wrong = np.asarray(states.mixed_estimates, np.float64) - later
+        *_, states = steps_of(tx, 1, d, steps, updates=np.zeros((steps, 1, d), "f4"))
+        wrong = np.asarray(states.offset, np.float64)
         found = (wrong**2).mean((1, 2))
         t = np.arange(2, steps + 1)
         due = [4 * v, *(2 * v / 3 * (2 * t - 1) / (t * (t - 1)))]
@@ -254,8 +252,8 @@ class TestEstimates:
         weights (-1, 2) and (0, 1).
         """
         tx = alg.ecd_psgd(compressors.identity(), axis_name=AXIS, topology="path")
-        *_, later, states = steps_of(tx, 1, 9, 300)
-        np.testing.assert_allclose(states.mixed_estimates, later, atol=2e-5)
+        *_, states = steps_of(tx, 1, 9, 300)
+        np.testing.assert_allclose(states.offset, 0, atol=2e-5)
 
 
 class TestResidues:

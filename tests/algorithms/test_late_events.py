@@ -1,4 +1,4 @@
-"""Every algorithm bears late loading of weights, and the late loss of a worker."""
+"""Every algorithm bears late loading, an edit, a restart and the loss of a worker."""
 
 import collections
 import dataclasses
@@ -20,8 +20,6 @@ from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax.algorithms import weights
 
 AXIS = "workers"
-WITHOUT_COUNTER = ("d2", "exact_diffusion", "relay_sgd")
-"""They cannot tell their first update, and their docstrings say so."""
 # Options under which more of the state matters.
 FURTHER = [
     Row("scaffold", {"local_steps": 3, "outer_learning_rate": 1.5}),
@@ -84,14 +82,43 @@ def simulated(name):
 def late_loading(name):
     init, train, _ = simulated(name)
     late, early = (train(init(model(seed), model(1)), 40)[0] for seed in (0, 1))
-    if EVERY[name].algorithm in WITHOUT_COUNTER:
-        docstring = " ".join(EVERY[name].case.factory.__doc__.split())
-        assert "Load weights before ``init``" in docstring
-        is_harmed = np.abs(late["kernel"] - early["kernel"]).max() > 1e-3
-        # An all-reduce removes the mean of the corrections.
-        assert is_harmed == (EVERY[name].options.get("topology") != "complete")
-    else:
-        chex.assert_trees_all_equal(late, early)
+    chex.assert_trees_all_equal(late, early)
+
+
+def distances(train, state, stretches):
+    """Return the mean model's distance from the optimum after each stretch of steps."""
+    optimum = TARGETS["kernel"].mean((0, 1))
+    found = []
+    for steps in stretches:
+        state = train(state, steps)
+        mean = np.reshape(state[0]["kernel"], (-1, *optimum.shape)).mean(0)
+        found.append(np.sqrt(np.mean(np.square(mean - optimum))))
+    return np.array(found)
+
+
+def late_edit(name):
+    """An edit does not grow much, and training then undoes it."""
+    init, train, _ = simulated(name)
+    x, *rest = old = train(init(model(1), model(1)), 601)
+    edited = jax.tree.map(lambda x: x + 0.5, x), *rest
+    kept, moved = (distances(train, s, [2] * 30 + [600]) for s in (old, edited))
+    assert moved.max() < kept.max() + 0.75
+    assert moved[-1] < 1.5 * kept[-1] + 0.02
+
+
+def restart_from_one_device(name):
+    """All workers get the state of one, as after ``x[0]``. No harm lasts."""
+    init, train, specs = simulated(name)
+    old = train(init(model(1), model(1)), 601)
+    stretches = [600] + [3] * 10
+
+    def copies_of(k):
+        rows = lambda x, spec: x if spec == P() else x[np.full(4, k)]  # noqa: E731
+        return jax.tree.map(rows, old, specs)
+
+    kept = distances(train, old, stretches).mean()
+    for k in 0, 2:
+        assert distances(train, copies_of(k), stretches).mean() < 1.5 * kept + 0.005
 
 
 def late_loss_of_a_worker(name):
@@ -99,29 +126,30 @@ def late_loss_of_a_worker(name):
     init, train, specs = simulated(name)
     fresh = init(model(1), model(1))
     old = train(fresh, 3001)
-    optimum = TARGETS["kernel"].mean((0, 1))
 
     def errors(gone):
         state = bagua_jax.resize(old, specs, fresh, workers=4, gone=gone)
-        for steps in [3] * 40 + [300] + [3] * 10:
-            state = train(state, steps)
-            mean = np.reshape(state[0]["kernel"], (-1, *optimum.shape)).mean(0)
-            yield np.sqrt(np.mean(np.square(mean - optimum)))
+        return distances(train, state, [3] * 40 + [300] + [3] * 10)
 
-    kept, lost = (np.fromiter(errors(gone), float) for gone in ((), (3,)))
+    kept, lost = map(errors, ((), (3,)))
     assert lost.max() < 1.5 * kept.max() + 0.02  # the survivors' optimum is 0.09 away
     assert lost[-10:].mean() < 1.5 * kept[-10:].mean() + 0.005
 
 
 @pytest.mark.release_except(
     "*-late_loading",
+    "*-late_edit",
+    "*-restart_from_one_device",
     "* rounding=stochastic)-late_loss_of_a_worker",
     "*-rank=1-momentum=0.5-late_loss_of_a_worker",
     "overlapped_push-staleness=2-late_loss_of_a_worker",
     "*-min_compression=1.0-late_loss_of_a_worker",
     "*-outer_learning_rate=1.5-late_loss_of_a_worker",
 )
-@pytest.mark.parametrize("contract", [late_loading, late_loss_of_a_worker])
+@pytest.mark.parametrize(
+    "contract",
+    [late_loading, late_edit, restart_from_one_device, late_loss_of_a_worker],
+)
 @pytest.mark.parametrize("name", EVERY)
 def test_every_algorithm_bears(name, contract):
     contract(name)

@@ -284,8 +284,6 @@ def test_a_state_that_does_not_fit_is_refused():
         step(6, PARAMS)
     with pytest.raises(ValueError, match="dtypes of the gradients"):
         step((3, 2), PARAMS | {"a": np.float16(PARAMS["a"])})
-    with pytest.raises(ValueError, match="call `init` where"):
-        transform("relay_sgd", axis, (3, 2)).init(PARAMS)
     with pytest.raises(ValueError, match="sets only `owners`"):
         transform("qadam", axis, (3, 2), decay=0.5)
     with pytest.raises(ValueError, match="use dtype='bfloat16'"):

@@ -11,7 +11,7 @@ from table import ONE_EACH, ids
 
 import bagua_jax
 from bagua_jax import Workers, algorithms, saving
-from bagua_jax._internal import dither
+from bagua_jax._internal import dither, remainders
 from bagua_jax.algorithms.diloco import DiLoCoState
 
 ROWS = [row for row in ONE_EACH if row.own_params]
@@ -78,9 +78,7 @@ def test_states_without_remainders_open_and_go_on():
     for stored in saving.to_arrays(old), pickle.loads(pickle.dumps(old)):
         found = saving.upgrade(stored, like)
         assert type(found) is type(new) and not found.remainder.any()
-        assert found.count[0] == 40 and np.all(
-            found.outer_velocity == new.outer_velocity
-        )
+        assert found.count[0] == 40 and np.all(found.anchor == new.anchor)
     _, after = jax.vmap(tx.update, axis_name="workers")(w, old, w)
     assert type(after) is DiLoCoState
     copy = pickle.loads(pickle.dumps(new))
@@ -125,17 +123,11 @@ def test_the_dither_takes_a_neighbouring_value_without_a_bias(dtype):
     np.testing.assert_array_equal(draw(kept, np.arange(50)), np.tile(kept, (50, 1)))
 
 
-WITHOUT_COUNT = ("d2", "exact_diffusion", "relay_sgd")
-
-
 @pytest.mark.release_except("edit-local_steps=3-bucket_bytes=4")
 @pytest.mark.parametrize("row", ROWS, ids=ids(ROWS))
-def test_small_moves_add_up_without_remainders(row, without_remainders):
-    """Without a counter, the dither varies only if the updates do."""
-    tx, rng = row.make("workers"), np.random.default_rng(0)
-    if row.algorithm in WITHOUT_COUNT:
-        noise = optax.add_noise(1e-9, 0.0, key=0)
-        tx = optax.chain(noise, tx)
+def test_small_moves_add_up_without_remainders(row):
+    whole, rng = row.make("workers"), np.random.default_rng(0)
+    tx = whole._replace(init=lambda w: remainders.change(whole.init(w), lambda _: None))
     moves = -UNIT / 16 * rng.uniform(0.9, 1.1, (4, 256))
     (right, wide), (w, state) = (final(tx, x, moves, 100) for x in ("f4", "bfloat16"))
     assert jax.tree.structure(state) == jax.tree.structure(wide)

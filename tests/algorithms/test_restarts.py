@@ -4,8 +4,6 @@ Four workers train an MLP on the digits, and restart inside a round. With ``-s``
 case prints its test accuracies.
 """
 
-import warnings
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -15,7 +13,7 @@ from compatibility import states
 from table import Row
 
 import bagua_jax
-from bagua_jax import Workers, algorithms, compressors, theory, topologies
+from bagua_jax import Workers, algorithms, compressors, topologies, wire
 from bagua_jax.error_feedback import Memory
 from bagua_jax.experiments.tasks.images import read_images
 
@@ -123,24 +121,9 @@ def accuracies(tx) -> dict[str, np.ndarray]:
     }
 
 
-def warnings_under_pmap(tx, devices=WORKERS) -> list[str]:
-    """Trace two updates, and return the warnings about checkpoints."""
-    params = first_params(np.random.default_rng(0))
-
-    def steps(params, _):
-        state = tx.init(params)
-        for _ in range(2):
-            _, state = tx.update(params, state, params, gradient_fn=lambda w: w)
-
-    mapped = jax.pmap(steps, "data", in_axes=(None, 0))
-    with warnings.catch_warnings(record=True, action="always") as said:
-        jax.eval_shape(mapped, params, np.zeros(devices))
-    return [str(x.message) for x in said if "bagua_jax.unreplicate" in str(x.message)]
-
-
 @pytest.mark.release_except("gradient_tracking")
 @pytest.mark.parametrize("name", ROWS)
-def test_a_restart_from_unreplicate_keeps_the_accuracy(name):
+def test_a_restart_from_one_copy_keeps_the_accuracy(name):
     tx = ROWS[name].chain("data", optax.sgd(0.2))
     curves = accuracies(tx)
     end = {way: curve[-10:].mean() for way, curve in curves.items()}
@@ -151,37 +134,102 @@ def test_a_restart_from_unreplicate_keeps_the_accuracy(name):
     )
     assert end["all"] > 90
     assert end["mean"] > end["all"] - 0.5
-    if warnings_under_pmap(tx):
-        assert drop["first"] > max(0.75, 2 * drop["mean"])
+    assert end["first"] > end["all"] - 0.5
+    assert drop["first"] < 2
+
+
+# --- what must agree between workers, or add up, does so after one step ---
+
+EXACT = compressors.identity()
+STEP_SIZE = {"consensus_step_size": 0.3}
+STAMPED = {
+    "choco_sgd": {"compressor": TOPK, **STEP_SIZE},
+    "delayed_choco": {"compressor": TOPK, **STEP_SIZE, "staleness": 2},
+    "diana": {"compressor": compressors.qsgd(7)},
+    "ecd_psgd": {"compressor": EXACT},
+    "ef21": {"compressor": TOPK},
+    "ef21_sgdm": {"compressor": TOPK},
+    "exact_diffusion": {},
+    "gradient_tracking": {"learning_rate": 0.1},
+    "low_precision_decentralized": {},
+}
+
+
+def broken(name: str, state, shape: tuple[int, ...]) -> float:
+    """Return how far a state [workers, ...] is from its algorithm's invariant."""
+    ring = topologies.ring(shape[0])
+    # Outside its shard a device of a node has zeros.
+    nodes = lambda x: np.float64(x).reshape(shape[0], -1, x.shape[-1]).sum(1)  # noqa: E731
+    if "ef21" in name or name == "diana":
+        error = nodes(state.tracker).mean(0) - state.mean_tracker[0]
+    elif name == "choco_sgd":
+        error = ring.mixing_matrix() @ nodes(state.public) - nodes(state.aggregate)
+    elif name == "delayed_choco":
+        public, parts = nodes(state.public), (state.disagreement, *state.in_flight)
+        error = ring.mixing_matrix() @ public - public - sum(map(nodes, parts))
+    elif name == "low_precision_decentralized":
+        own, *theirs = map(nodes, state.replicas)
+        pairs = zip(theirs, ring.steps[0].sends, strict=True)
+        error = [x[to] - own[by] for x, send in pairs for by, to in send.pairs]
+    elif name == "gradient_tracking":
+        error = np.mean(state.correction, 0)
     else:
-        assert end["first"] > end["all"] - 0.5
-        assert drop["first"] < 2
+        error = nodes(state[1]).mean(0)
+    return np.abs(error).max()
 
 
-@pytest.mark.quick
-def test_the_warning_comes_once_and_needs_several_devices():
-    tx = algorithms.gradient_tracking(0.1, axis_name="data")
-    assert warnings_under_pmap(tx, devices=1) == []
-    (message,) = warnings_under_pmap(tx)
-    assert message.startswith("gradient_tracking: each device has its own state")
-    assert warnings_under_pmap(tx) == []
+@pytest.mark.release_except("*-shapes0", "low*-shapes3", "ef21-shapes1", "ef21-shapes2")
+@pytest.mark.parametrize(
+    "shapes", [((5,), (5,)), ((4,), (3,)), ((4,), (1,)), ((3, 2), (3, 2)), ((2,), (2,))]
+)
+@pytest.mark.parametrize("name", STAMPED)
+def test_one_step_restores_the_invariant_on_any_number_of_workers(name, shapes):
+    axes = ("node", "local")[: len(shapes[0])]
+    row = Row(name, STAMPED[name])
+    tx = row.chain(axes if len(axes) > 1 else axes[0], optax.sgd(0.1))
+
+    def train(state, shape, steps):
+        def on_worker(state, target):
+            def step(_, carry):
+                updates, opt = tx.update(carry[0] - target, carry[1], carry[0])
+                return carry[0] + updates, opt
+
+            return jax.lax.fori_loop(0, steps, step, state)
+
+        for axis in reversed(axes):
+            on_worker = jax.vmap(on_worker, axis_name=axis)
+        everywhere = lambda x: jnp.broadcast_to(x, shape + x.shape)  # noqa: E731
+        targets = np.random.default_rng(0).normal(size=(*shape, 40)).astype("f4")
+        state = jax.jit(on_worker)(jax.tree.map(everywhere, state), targets)
+        return jax.tree.map(lambda x: x.reshape(-1, *x.shape[len(shape) :]), state)
+
+    old = train((jnp.ones(40), tx.init(jnp.ones(40))), shapes[0], 6)
+    _, opt = train(jax.tree.map(lambda x: x[-1], old), shapes[1], 1)
+    state = next(x for x in (opt, *opt) if hasattr(x, "stamp"))
+    assert broken(name, state, shapes[1]) < 1e-5
 
 
-@pytest.mark.filterwarnings("error:.*each device has its own state")
-def test_our_own_loops_do_not_warn():
-    gossip = algorithms.exact_diffusion(axis_name="workers")
-    tracked = algorithms.ef21(TOPK, axis_name="workers")
-    w = jnp.ones(20)
-    x = jnp.ones((16, 20))
-    for workers in map(Workers.devices, (16, 4)):
-        step = lambda state, x: tracked.update(x[0], state)[1]  # noqa: E731
-        loop = workers.loop(lambda: tracked.init(w), step, inputs=(x,), flat=True)
-        jax.eval_shape(loop.step, loop.init(), x)
-    loss = lambda w, x: (x @ w).mean()  # noqa: E731
-    state = bagua_jax.exchange_state(tracked, workers, w)
-    jax.eval_shape(bagua_jax.grad(loss, workers, exchange=tracked, state=state), w, x)
-    descend = lambda w, x: w - jax.grad(loss)(w, x)  # noqa: E731
-    options = {"params": lambda w: w, "batch_axes": 0}
-    bagua_jax.local_training(descend, gossip, workers, **options)(w, x)
-    make = lambda rate: algorithms.gradient_tracking(rate, axis_name="workers")  # noqa: E731
-    assert theory.predict(make, theory.quadratic(4, [1.0]), learning_rate=0.1).rate < 1
+@pytest.mark.parametrize("name", ["ef21", "low_precision_decentralized"])
+def test_the_stamp_sends_nothing(name):
+    tx, workers = Row(name, STAMPED[name]).make("workers"), Workers.abstract(4)
+
+    def sent(change):
+        def step(x):
+            return tx.update(x, change(tx.init(x)), x)
+
+        traced = workers.spmd(step, in_specs=workers.spec).trace(jnp.ones((4, 99)))
+        found = wire.intended(traced.lower(lowering_platforms=("cuda",)))
+        return found.bytes_per_worker, found.messages_per_worker
+
+    assert sent(lambda state: state) == sent(lambda state: state._replace(stamp=None))
+
+
+def test_a_mean_of_the_states_keeps_the_error_feedback():
+    """Three workers: the mean of their numbers is the number of one of them."""
+    tx = algorithms.powersgd(axis_name="data", rank=1)
+    grads = np.random.default_rng(0).normal(size=(3, 16, 16)).astype("f4")
+    step = jax.jit(jax.vmap(tx.update, axis_name="data"))
+    state = step(grads, jax.vmap(tx.init)(grads))[1]
+    mean = jax.tree.map(lambda x: jnp.stack([x.mean(0).astype(x.dtype)] * 3), state)
+    found, right = (step(grads, x)[0] for x in (mean, mean._replace(stamp=None)))
+    np.testing.assert_allclose(found, right, atol=1e-6)

@@ -224,7 +224,7 @@ def test_a_warmup_without_a_counter_is_refused():
         train(tx, Workers.simulate(2), 0.1, 1)
 
 
-def test_a_state_without_any_counter_warns_in_bfloat16():
+def test_a_state_without_any_counter_is_refused_in_bfloat16():
     tx = weights.transform("alone", lambda _: {}, lambda x, s, _: (x, s), AXIS)
-    with pytest.warns(UserWarning, match="a dict, has no step counter"):
+    with pytest.raises(ValueError, match="a dict, has no step counter"):
         train(tx, Workers.simulate(2), 0.002, 1, "bfloat16")

@@ -1,6 +1,7 @@
 """The oracles again, with arguments that differ from their defaults and each other."""
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -9,7 +10,7 @@ from oracles.exchanges import topk
 from stepping import AXIS, assert_runs_as, claims_unbiased, exact_problem, half, halve
 from table import ORACLES
 
-from bagua_jax import compressors
+from bagua_jax import algorithms, compressors
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.topologies import from_matrix
 
@@ -191,3 +192,27 @@ def test_unusual_values_follow_the_oracle(name, options, oracle):
         if not entry.is_optimizer:
             tx = optax.chain(*[tx, sgd] if entry.placement == "gradient" else [sgd, tx])
         assert_runs_as(oracle(ORACLES[name]), tx, p, ["vmap"], own=entry.own_params)
+
+
+@pytest.mark.release_except("16")
+@pytest.mark.parametrize("leaves", [1, 16])
+def test_a_compressor_needs_no_rule_for_vmap(leaves, devices):
+    def decode(sent, like):
+        like = jax.ShapeDtypeStruct(like.shape, like.dtype)
+        return jax.pure_callback(lambda x: np.asarray(x, np.float32), like, sent)
+
+    facts = compressors.CompressorFacts(
+        name="half",
+        unbiased=False,
+        payload_bytes=lambda like: 2 * like.size,
+        source="float16",
+        delta=lambda d: 0.99,
+    )
+    half = compressors.Compressor(
+        lambda x: (), lambda _, x, s: (jnp.float16(x), s), decode, facts
+    )
+    tx = algorithms.ef21(half, axis_name="w", bucket_bytes=8)
+    grads = [jnp.arange(8.0).reshape(4, 2) + k for k in range(leaves)]
+    with pytest.warns(UserWarning, match="jax.vmap refuses"):
+        means = jax.pmap(lambda g: tx.update(g, tx.init(g), g)[0], "w")(grads)
+    np.testing.assert_array_equal(np.array(means)[:, 0], np.mean(grads, 1))

@@ -201,13 +201,8 @@ GOSSIP = {
 @pytest.mark.release_except("stochastic_gradient_push")
 @pytest.mark.parametrize("name", GOSSIP)
 def test_gossip_moves_the_mean_model_by_the_mean_update(name):
-    """The mean is preserved despite compression and delays.
-
-    D2 and exact diffusion need a larger tolerance, because their state stores rounding
-    errors and sums them twice.
-    """
-    remembers = name in ("d2", "exact_diffusion")
-    assert_mean_moves_by_mean_update(GOSSIP[name], atol=1e-4 if remembers else 1e-5)
+    """The mean is preserved despite compression and delays."""
+    assert_mean_moves_by_mean_update(GOSSIP[name], atol=1e-5)
 
 
 IS_DECENTRALIZED = {

@@ -71,7 +71,9 @@ def record_states(folder: Path, without: Container[str] = ()) -> None:
     states = importlib.import_module("states")
     states.record(folder / "states.msgpack.xz", without)
     states.record_narrow(folder / "bfloat16.msgpack.xz", without)
-    for module in map(importlib.import_module, ("structures", "doors")):
+    for module in map(
+        importlib.import_module, ("structures", "doors", "wrapped_states")
+    ):
         module.record(folder / module.FILE, without)
 
 

@@ -2,6 +2,7 @@
 
 import functools
 import pickle
+import re
 from pathlib import Path
 
 import jax
@@ -9,16 +10,13 @@ import numpy as np
 import optax
 import orbax.checkpoint as ocp
 import pytest
-from compatibility import doors, states
+from compatibility import doors, states, wrapped_states
 from flax import serialization
 from releases import LAST_RELEASE as LAST
 
 from bagua_jax import saving
-from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.testing import algorithms as checks
-
-pytestmark = pytest.mark.filterwarnings("ignore:.*the state has no field residual")
 
 FOLDER = Path(__file__).parent
 STORED = {
@@ -33,6 +31,13 @@ DOORS = {
     for file in sorted(FOLDER.glob(f"*/{doors.FILE}"))
     for name, run in states.read(file).items()
 }
+WRAPPED = {
+    f"{file.parent.name}-{name}": (name, run)
+    for file in sorted(FOLDER.glob(f"*/{wrapped_states.FILE}"))
+    for name, run in states.read(file).items()
+}
+TODAY = {"adapted": "correction", "mixed_estimates": "offset"}
+CONVERTED = (*states.RELATIVE, *states.STAMPED)
 
 
 @functools.cache
@@ -49,14 +54,29 @@ def test_upgrade_keeps_the_values_of_states_whose_layout_is_unchanged(version):
         if version == "2ad59cb" and name in states.CHANGED:
             continue
         like = jax.eval_shape(loop_of(name, version).init)
-        for stored in run.state, pickle.loads(run.pickle):
-            found = states.by_path(saving.upgrade(stored, like))
-            for path, x in run.state.items():
-                is_placeholder = name == "powersgd" and not x.size
-                expected = np.zeros((1, 1)) if is_placeholder else x
-                np.testing.assert_array_equal(found.pop(path), expected)
-            assert not found or name in states.WITH_RESIDUAL
-            assert all(".residual" in k and not x.any() for k, x in found.items())
+        for stored in run.state, run.pickle:
+            assert_has_values(saving.upgrade(stored, like), name, run)
+
+
+def assert_has_values(state, name: str, run: states.Stored) -> None:
+    """Every stored value is there, and the other values are zero."""
+    found = states.by_path(state)
+    new = "stamp|residual|remainder" + "|count" * (name in states.RELATIVE)
+    for path, x in run.state.items():
+        if copy := re.search(r"\.(adapted|heard\[\d\]|mixed_estimates)(.*)", path):
+            start, field, leaf = path[: copy.start()], *copy.groups()
+            model = np.float32(run.state["[0]" + leaf])
+            model = model + run.state.get(f"{start}.remainder{leaf}", 0)
+            today = TODAY.get(field, field.replace("heard", "offsets"))
+            difference = found.pop(f"{start}.{today}{leaf}")
+            sign = -1 if field == "adapted" else 1
+            np.testing.assert_allclose(model + sign * difference, x, atol=2e-7)
+        elif not (name in states.RELATIVE and ".residual" in path):
+            is_placeholder = name == "powersgd" and not x.size
+            expected = np.zeros((1, 1)) if is_placeholder else x
+            path = path.replace(".residual.tree", ".residual")
+            np.testing.assert_array_equal(found.pop(path), expected)
+    assert all(re.search(new, path) and not x.any() for path, x in found.items())
 
 
 @pytest.mark.release_except("slowmo")
@@ -65,7 +85,7 @@ def test_training_from_an_upgraded_state_matches_the_old_version(name):
     assert_continues_as_it_did(name, "2ad59cb")
 
 
-@pytest.mark.release_except(f"{LAST}-local_sgd")
+@pytest.mark.release_except(*(f"{LAST}-{x}" for x in ("local_sgd", *states.RELATIVE)))
 @pytest.mark.parametrize("name", STORED[LAST], ids=f"{LAST}-{{}}".format)
 def test_training_from_a_state_of_the_last_release_matches_that_release(name):
     assert_continues_as_it_did(name, LAST)
@@ -109,27 +129,22 @@ def test_upgrade_keeps_every_value_of_states_for_bfloat16(version):
     for name, run in NARROW[version].items():
         case = states.case_of(name, run.options)
         loop = checks.training(states.WORKERS, case, states.narrow_start)
-        like, tree = jax.eval_shape(loop.init), pickle.loads(run.pickle)
+        like, tree = jax.eval_shape(loop.init), saving.upgrade(run.pickle)
         for stored in run.state, tree, jax.tree.leaves(tree):
-            found = states.by_path(saving.upgrade(stored, like))
-            for path, x in run.state.items():
-                np.testing.assert_array_equal(found.pop(path), x)
-            assert all(".remainder" in k or ".residual" in k for k in found)
-            assert not any(x.any() for x in found.values())
+            assert_has_values(saving.upgrade(stored, like), name, run)
 
 
 @pytest.mark.release_except(f"{LAST}-decentralized")
 @pytest.mark.parametrize(
     ("version", "name"), [(version, x) for version in NARROW for x in NARROW[version]]
 )
-def test_a_pickled_state_for_bfloat16_goes_on_in_its_form(version, name):
+def test_a_pickled_state_for_bfloat16_goes_on(version, name):
     run = NARROW[version][name]
     case = states.case_of(name, run.options)
     loop = checks.training(states.WORKERS, case, states.narrow_start)
-    state = stored = with_keys(pickle.loads(run.pickle), jax.eval_shape(loop.init))
+    state = saving.upgrade(run.pickle, jax.eval_shape(loop.init))
     for _ in range(states.STEPS):
         state = loop.step(state, checks.targets(states.WORKERS.num_workers))
-    assert jax.tree.structure(state) == jax.tree.structure(stored)
     # Version 0.3 rounded to the nearest value, and 0.4 sent float32 in decentralized.
     is_other = version == "b940e6ae" or (version, name) == ("9839bba4", "decentralized")
     units = 8 * is_other
@@ -147,19 +162,18 @@ def test_the_states_of_both_doors_have_the_structure_that_was_stored(name, run):
     case = states.case_of(name, run.options)
     like = doors.door(case.make("workers"), case.placement)[0]
     describe = lambda tree: jax.tree.map(lambda x: (x.shape, x.dtype), tree)  # noqa: E731
-    stored = pickle.loads(run.pickle)
-    if name in states.WITH_RESIDUAL:
-        assert describe(like) == describe(saving.upgrade(stored, like))
-        like = added_fields.match(like, stored)
+    stored = saving.upgrade(run.pickle)
+    if name in CONVERTED and case.placement == "weight":
+        stored = saving.upgrade(stored, like)
     assert describe(like) == describe(stored)
 
 
-@pytest.mark.release_except(f"{LAST}-gradient_allreduce")
+@pytest.mark.release_except(f"{LAST}-gradient_allreduce", f"{LAST}-exact_diffusion")
 @pytest.mark.parametrize(("name", "run"), DOORS.values(), ids=DOORS)
 def test_both_doors_go_on_from_a_stored_state_as_the_release_did(name, run):
     case = states.case_of(name, run.options)
-    _, step, params_of = doors.door(case.make("workers"), case.placement)
-    state = before = pickle.loads(run.pickle)
+    like, step, params_of = doors.door(case.make("workers"), case.placement)
+    state = before = saving.upgrade(run.pickle, like)
     for _ in range(states.STEPS):
         state = step(state, doors.BATCH)
     assert np.abs(params_of(state)["block"] - params_of(before)["block"]).max() > 1e-4
@@ -168,9 +182,11 @@ def test_both_doors_go_on_from_a_stored_state_as_the_release_did(name, run):
         np.testing.assert_allclose(np.float32(x), then, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize("name", STORED[LAST], ids=f"{LAST}-{{}}".format)
+@pytest.mark.parametrize(
+    "name", sorted(STORED[LAST].keys() - {*CONVERTED}), ids=f"{LAST}-{{}}".format
+)
 def test_orbax_restores_the_last_release_straight_into_init(name, tmp_path):
-    """No algorithm is exempt: a new field or layout must be opt-in."""
+    """A state that does not needs an upgrade step in the changelog."""
     stored = {}
     like = {}
     for runs, start in (STORED, states.start), (NARROW, states.narrow_start):
@@ -178,7 +194,7 @@ def test_orbax_restores_the_last_release_straight_into_init(name, tmp_path):
             case = states.case_of(name, run.options)
             new = jax.eval_shape(checks.training(states.WORKERS, case, start).init)
             like[start.__name__] = new
-            stored[start.__name__] = with_keys(pickle.loads(run.pickle), new)
+            stored[start.__name__] = with_keys(saving.upgrade(run.pickle), new)
             # Unpickling runs today's classes, which must not have added a field.
             assert states.by_path(stored[start.__name__]).keys() == run.state.keys()
     # Orbax saves no array without elements.
@@ -199,6 +215,9 @@ def ways(state, folder):
     """Yield the state as it is, and as restored by flax and by orbax."""
     yield state
     yield serialization.msgpack_restore(serialization.to_bytes(state))
+    yield serialization.to_bytes(state)
+    np.savez(folder / "state.npz", **states.by_path(state))
+    yield folder / "state.npz"
     with ocp.StandardCheckpointer() as checkpointer:
         checkpointer.save(folder / "state", state)
         checkpointer.wait_until_finished()
@@ -213,11 +232,11 @@ def test_one_template_can_upgrade_several_stored_states():
     assert not any(x.is_deleted() for x in jax.tree.leaves(like))
 
 
-@pytest.mark.release_except("b9aecef4-d2")
+@pytest.mark.release_except("b9aecef4-d2", f"{LAST}-relay_sgd")
 @pytest.mark.parametrize(
     ("version", "name"),
     [("2ad59cb", name) for name in states.CHANGED]
-    + [("b9aecef4", name) for name in states.WITH_RESIDUAL],
+    + [(version, name) for version in ("b9aecef4", LAST) for name in CONVERTED],
 )
 def test_upgrade_gives_the_same_state_for_every_way_of_saving_it(
     version, name, tmp_path
@@ -225,36 +244,85 @@ def test_upgrade_gives_the_same_state_for_every_way_of_saving_it(
     run = STORED[version][name]
     like = loop_of(name, version).init()
     expected = saving.upgrade(run.state, like)
-    for stored in ways(pickle.loads(run.pickle), tmp_path):
+    tree = pickle.loads(run.pickle)
+    by_position = [jax.tree.leaves(tree)] if version != "2ad59cb" else []
+    if not all(x.size for x in jax.tree.leaves(tree)):
+        pytest.skip("Orbax saves no array without elements")
+    for stored in *ways(tree, tmp_path), *by_position:
         found = saving.upgrade(stored, like)
         assert jax.tree.structure(found) == jax.tree.structure(like)
         for a, b in zip(*map(jax.tree.leaves, (found, expected)), strict=True):
             assert a.dtype == b.dtype and bool((a == b).all())
 
 
-@pytest.mark.release_except(
-    "diloco-outer_velocity", "streaming_diloco-error", "one_bit_lamb-factor"
-)
-@pytest.mark.parametrize(
-    "name, field",
-    [
-        ("diloco", "outer_velocity"),
-        ("streaming_diloco", "outer_velocity"),
-        ("streaming_diloco", "error"),
-        ("one_bit_lamb", "scale"),
-        ("one_bit_lamb", "ratio"),
-        ("one_bit_lamb", "factor"),
-    ],
-)
-def test_fields_of_an_earlier_version_can_be_read_with_a_warning(name, field):
-    run = STORED["2ad59cb"][name]
-    (_, state) = saving.upgrade(run.state, loop_of(name).init())
-    with pytest.warns(UserWarning, match=f"^{field} is a field of an earlier version"):
-        found = states.by_path(optax.tree.get(state, field))
-    expected = {k: x for k, x in run.state.items() if f".{field}" in k}
-    assert found.keys() == {path.partition(f".{field}")[2] for path in expected}
-    for path, x in expected.items():
-        np.testing.assert_array_equal(found[path.partition(f".{field}")[2]], x)
+@pytest.mark.release_except("88d66c4-accumulate", "88d66c4-int8", f"{LAST}-*diffusion*")
+@pytest.mark.parametrize(("name", "run"), WRAPPED.values(), ids=WRAPPED)
+def test_pickled_states_of_wrappers_go_on_as_they_did(name, run, tmp_path):
+    init, step = wrapped_training(name)
+    (tmp_path / "state.pickle").write_bytes(run.pickle)
+    state = saving.upgrade(tmp_path / "state.pickle", jax.eval_shape(init))
+    for _ in range(states.STEPS):
+        state = step(state)
+    for path, x in states.by_path(state[0]).items():
+        np.testing.assert_allclose(x, run.after[path], rtol=1e-6, atol=1e-6)
+
+
+@functools.cache
+def wrapped_training(name: str):
+    return wrapped_states.training(name, states.start())
+
+
+@pytest.mark.parametrize("name", CONVERTED)
+def test_an_old_state_is_refused_with_the_name_of_upgrade(name):
+    run = STORED[LAST][name]
+    case = states.case_of(name, run.options)
+    x, state = pickle.loads(run.pickle)
+    own = state[case.placement == "weight"] if type(state) is tuple else state
+    with pytest.raises(ValueError, match=r"earlier version saved.*saving\.upgrade"):
+        case.make("w").update(x, own, x)
+    with pytest.raises(ValueError, match=r"saving\.upgrade"):
+        loop_of(name, LAST).step((x, state), checks.targets(4))
+    like = jax.eval_shape(loop_of(name, LAST).init)
+    with pytest.raises(ValueError, match="field names of the state dict"):
+        serialization.from_bytes(like, serialization.to_bytes((x, state)))
+
+
+@pytest.mark.parametrize("name", states.RELATIVE)
+def test_the_model_of_an_old_copy_is_found_or_asked_for(name):
+    x, state = pickle.loads(STORED[LAST][name].pickle)
+    new_x, new = jax.eval_shape(loop_of(name, LAST).init)
+    right = states.by_path(saving.upgrade((x, state), (new_x, new))[1])
+    ema = jax.tree.map(lambda x: 0.99 * x, x)
+    named = {"ema": ema, "opt": state, "params": x}
+    for found in (
+        saving.upgrade(state, new, params=x),
+        saving.upgrade((ema, x, state), (new_x, new_x, new), params=x)[2],
+        saving.upgrade(named, {"ema": new_x, "opt": new, "params": new_x})["opt"],
+    ):
+        np.testing.assert_equal(states.by_path(found), right)
+    with pytest.raises(ValueError, match=r"not among the arrays.*params=\.\.\."):
+        saving.upgrade(state, new)
+    with pytest.raises(ValueError, match=r"each of 0/block, 1/block may be"):
+        saving.upgrade((ema, x, state), (new_x, new_x, new))
+
+
+@pytest.mark.release_except("b9aecef4-d2")
+@pytest.mark.parametrize("name", ["choco_sgd", "d2", "relay_sgd", "ecd_psgd"])
+@pytest.mark.parametrize("version", ["b9aecef4", LAST])
+def test_upgrade_continues_checkpoints_of_local_training(version, name, tmp_path):
+    _, run = DOORS[f"{version}-{name}"]
+    algorithm = states.case_of(name, run.options).make("workers")
+    _, step, params_of = doors.door(algorithm, "weight")
+    tree = pickle.loads(run.pickle)
+    with pytest.raises(ValueError, match=r"local_training: .*saving\.upgrade"):
+        step(tree, doors.BATCH)
+    for stored in *ways(tree, tmp_path), jax.tree.leaves(tree):
+        state = saving.upgrade(stored, step.abstract())
+        for _ in range(states.STEPS):
+            state = step(state, doors.BATCH)
+        for path, x in states.by_path(params_of(state)).items():
+            then = np.float32(run.after[path])
+            np.testing.assert_allclose(np.float32(x), then, rtol=1e-5, atol=1e-6)
 
 
 def test_upgrade_counts_the_leaves_of_a_file_that_lacks_some(tmp_path):

@@ -1,8 +1,7 @@
 """Every algorithm has the state and sends the bytes of each release, in three dtypes.
 
-``structures.py`` made the records. Releases before 0.4 had no remainders, so their
-records are compared after ``saving.use_remainders(False)``. Four states have had
-one more field since 0.8, which is left out for earlier releases.
+``structures.py`` made the records. A state that differs from a release's has a row in
+the table of old layouts, which must give that release's leaves.
 """
 
 import ast
@@ -10,13 +9,12 @@ import functools
 import re
 from pathlib import Path
 
-import optax
 import pytest
 import releases
 from compatibility import states, structures
 
-from bagua_jax import __version__, saving
-from bagua_jax._internal.old_versions import added_fields
+from bagua_jax import __version__
+from bagua_jax._internal.old_versions import layouts
 from bagua_jax.algorithms import REGISTRY
 
 pytestmark = pytest.mark.quick
@@ -39,47 +37,30 @@ OTHER_BYTES = {
 """Releases that sent other bytes than the later or the earlier ones."""
 
 
-def without_residual(tx):
-    def init(params):
-        return added_fields.change(tx.init(params), "residual", lambda _: None)
-
-    return optax.GradientTransformation(init, tx.update)
-
-
 @functools.cache
-def measured(
-    measure,
-    name: str,
-    options: str,
-    dtype: str,
-    has_remainders: bool,
-    lacks_residual: bool,
-):
+def measured(measure, name: str, options: str, dtype: str, version: str = ""):
+    """With a version, measure the state in the layout that the table has for it."""
     case = states.case_of(name, ast.literal_eval(options))
-    saving.use_remainders(has_remainders)
-    try:
-        tx = case.chain("workers")
-        if lacks_residual and measure is structures.structure:
-            tx = without_residual(tx)
-        return measure(tx, case.own_params, dtype)
-    finally:
-        saving.use_remainders(True)
+    tx = today = case.chain("workers")
+    if version:
+        release = tuple(map(int, version.split(".")[:2]))
+        tx = tx._replace(init=lambda x: layouts.form_in(release, today.init(x)))
+    return measure(tx, case.own_params, dtype)
 
 
-def comparisons(measure, field: str, name: str):
-    """Yield version, dtype, today's result and the recorded one, for each release."""
+def records_of(name: str):
+    """Yield version, dtype, options and the record, for each release."""
     for commit, version in VERSIONS.items():
         for dtype in structures.DTYPES if name in RECORDS[commit] else ():
             record = RECORDS[commit][name]
-            number = tuple(map(int, version.split(".")))
-            is_old = number < (0, 4)
-            lacks_residual = number < (0, 8) and name in states.WITH_RESIDUAL
-            is_own = states.case_of(name, {}).own_params
-            has_remainders = not (is_old and is_own and dtype != "float32")
-            found = measured(
-                measure, name, record["options"], dtype, has_remainders, lacks_residual
-            )
-            yield version, dtype, found, record[dtype][field]
+            yield version, dtype, record["options"], record[dtype]
+
+
+def era_of(version: str) -> str:
+    """Return the last release whose states had the same layouts as this one's."""
+    release = tuple(map(int, version.split(".")[:2]))
+    later = [x for x in layouts.RELEASES if x >= release]
+    return "{}.{}".format(*min(later, default=release))
 
 
 def with_one_element(line: str) -> str:
@@ -96,14 +77,17 @@ def test_every_released_algorithm_is_still_there():
 
 @pytest.mark.parametrize("name", NAMES)
 def test_the_state_has_the_structure_of_every_release(name):
-    for version, dtype, found, then in comparisons(structures.structure, "state", name):
-        if name not in OTHER_STATES.get(version, ()):
-            assert found == [*map(with_one_element, then)], (version, dtype)
+    for version, dtype, options, then in records_of(name):
+        if name in OTHER_STATES.get(version, ()):
+            continue
+        found = measured(structures.structure, name, options, dtype, era_of(version))
+        assert found == [*map(with_one_element, then["state"])], (version, dtype)
 
 
 @pytest.mark.release_except("decentralized")
 @pytest.mark.parametrize("name", NAMES)
 def test_a_step_sends_the_bytes_of_every_release(name):
-    for version, dtype, found, then in comparisons(structures.sent, "bytes", name):
+    for version, dtype, options, record in records_of(name):
+        found, then = measured(structures.sent, name, options, dtype), record["bytes"]
         is_listed = dtype in OTHER_BYTES.get((version, name), ())
         assert (found == pytest.approx(then)) != is_listed, (version, dtype, found)

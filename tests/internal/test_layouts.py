@@ -27,8 +27,6 @@ class State(NamedTuple):
     speed: Any
     total: Any
 
-    first = property(lambda self: self.total / 2)
-
 
 @jax.tree_util.register_pytree_node_class
 class Weights:
@@ -71,8 +69,6 @@ def test_upgrade_leaves_a_current_state_unchanged():
     state = LIKE["chain"][1]._replace(count=jnp.array(9))
     found = saving.upgrade(pickle.loads(pickle.dumps(state)), state)
     assert jax.tree.structure(found) == jax.tree.structure(state) and found.count == 9
-    with pytest.warns(UserWarning, match="Fields to set: count, speed, total"):
-        assert optax.tree.get(LIKE, "first").tolist() == [0.5, 0.5]
 
 
 def test_errors_about_outdated_state_fields_explain_the_fix():

@@ -512,13 +512,11 @@ def test_older_accumulate_states_finish_their_cycle_unweighted():
     state = tx.init(jnp.zeros(1))
     for g in (1.0, 3.0):
         _, state = tx.update(jnp.array([g]), state)
-    stored = saving.to_arrays(state)
-    del stored[".weight"]
-    opened = saving.upgrade(stored, tx.init(jnp.zeros(1)))
-    fields = state.micro_step, state.accumulated, state.inner_state
-    earlier = bagua_jax.training.wrappers.AccumulateState(*fields)
-    for state in (opened, earlier):
-        updates, state = tx.update(jnp.array([8.0]), state, weight=100)
+    without = saving.to_arrays(state)
+    del without[".weight"]
+    for stored in without, without | {".weight": np.float32(-1)}:
+        state = saving.upgrade(stored, tx.init(jnp.zeros(1)))
+        updates, state = tx.update(jnp.array([8.0]), state)
         assert updates.tolist() == [-4.0]
         assert (int(state.micro_step), float(state.weight)) == (0, 0)
 

@@ -15,9 +15,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal import mesh_axes, one_copy, plain_means, traits
+from bagua_jax._internal import mesh_axes, plain_means, traits
 from bagua_jax._internal.in_optax import place, templates
 from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.workarounds import flax_keys
 
 _SCOPE = "algorithm."  # of an update's operations; profiles show it
@@ -30,7 +31,6 @@ def fitted(
     factory: Callable[..., Any],
     placement: str,
     takes_updates: bool,
-    needs_every_state: bool = False,
 ) -> Callable[..., Any]:
     """Wrap the factory of an algorithm, whose transforms then check their place."""
     PLACEMENTS[_SCOPE + factory.__name__] = placement
@@ -46,8 +46,6 @@ def fitted(
             factory.__name__, placement, axis_name, takes_updates, is_exact
         )
         update = tx.update
-        if needs_every_state:
-            update = one_copy.with_warning(update, factory.__name__, axis_name)
         new = tx._replace(
             init=functools.partial(_fitted_init, tx.init, algorithm),
             update=functools.partial(_fitted_update, update, algorithm),
@@ -84,6 +82,7 @@ def _fitted_update(update: Any, algorithm: place.Algorithm, /, *args, **kwargs) 
     given = [*args, *(kwargs[k] for k in ("updates", "state") if k in kwargs)]
     if len(given) >= 2:
         updates, state = given[:2]
+        layouts.refuse_old(state, algorithm.name)
         if all(getattr(x, "size", 1) == 0 for x in jax.tree.leaves(updates)):
             return _nothing(updates, algorithm), state
         place.check(algorithm, updates)

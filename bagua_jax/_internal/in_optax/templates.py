@@ -9,9 +9,9 @@ from typing import Any
 
 import jax
 
-from bagua_jax._internal import warning
+from bagua_jax._internal import remainders, warning
 from bagua_jax._internal.in_optax.frames import callers
-from bagua_jax._internal.old_versions import added_fields, layouts
+from bagua_jax._internal.old_versions import layouts
 
 
 def is_placeholder(x: Any) -> bool:
@@ -29,7 +29,7 @@ def for_map_params(template: Any, placeholder: Any, caller: str) -> Any:
     Warns:
         UserWarning: if that function gets them. As a sharding, its result costs memory.
     """
-    scope, kind = {}, added_fields.plain_class(template)
+    scope, kind = {}, remainders.plain_class(template)
     for name, frame in callers():
         if name == "optax:tree_map_params":
             scope = frame.f_locals
@@ -39,9 +39,8 @@ def for_map_params(template: Any, placeholder: Any, caller: str) -> Any:
     if not hasattr(template, "_fields") or len({*map(jax.tree.structure, states)}) != 1:
         return template
     real, left_out = states[0], []
-    template = added_fields.match(template, real)
-    if "remainder" in added_fields.added(real):
-        template = added_fields.replaced(template, remainder=placeholder)
+    if remainders.of(real) is not None:
+        template = remainders.replaced(template, placeholder)
 
     def choose(path, node, tree):
         rest, is_leaf = scope.get("rest", ()), scope.get("is_leaf")

@@ -11,7 +11,6 @@ import optax
 
 from bagua_jax import branches, buckets, primitives, topologies
 from bagua_jax._internal import remainders
-from bagua_jax._internal.old_versions import added_fields
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms.weights._transforms import transform
 from bagua_jax.compressors import Compressor, compatibility
@@ -230,8 +229,7 @@ def compressed_gossip(
             keys=jax.random.fold_in(state.key, state.count),
             batched=True,
         )
-        new_state = make_state(branches.increment(state.count), state.key, *new)
-        return x, added_fields.match(new_state, state, jnp.zeros_like)  # keep its form
+        return x, make_state(branches.increment(state.count), state.key, *new)
 
     return transform(caller, init, step, axis_name, bucket_bytes)
 

@@ -165,7 +165,6 @@ def _build(
             roles,
             client._steps_taken() if client and needs_count else None,
         )
-        x, state = remainders.follow_narrow_moves(x, state, params, updates)
         return updates_to(x, params, updates), state
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)

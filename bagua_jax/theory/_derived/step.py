@@ -16,7 +16,7 @@ from jax.core import eval_jaxpr
 from numpy.typing import ArrayLike
 
 from bagua_jax._internal import structures
-from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs import draws, forms, kinds, rewriting
 from bagua_jax._internal.workarounds.numpy_constants import without_float64
 from bagua_jax.theory._by_name import AXIS, update
@@ -109,7 +109,7 @@ class Step:
 
     def _trace(self, dtype: Any) -> None:
         def init(rate, x):
-            return x, jax.vmap(self._make(rate).init, axis_name=AXIS)(x)
+            return x, jax.vmap(accepting(self._make(rate)).init, axis_name=AXIS)(x)
 
         def step(rate, hessians, both, gradients):
             def worker(both, g, hessian, h, target):

@@ -12,8 +12,8 @@ from jax.sharding import AbstractMesh, AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import branches, wire
-from bagua_jax._internal import jaxprs, one_copy
-from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal import jaxprs
+from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.warning import warn
 from bagua_jax.theory._by_name import AXIS, update
@@ -53,15 +53,14 @@ def _count(make: Callable[[], Any], n: int, d: int, shares: list[Any] | None) ->
     def step(x):
         tx = make()
         run = _update(tx) if shares is None else _with_branches(_update(tx), weighted)
-        return run(x, tx.init(x), x)
+        return run(x, accepting(tx).init(x), x)
 
     mesh = AbstractMesh((n,), (AXIS,), (AxisType.Auto,))
     mapped = jax.shard_map(
         step, mesh=mesh, in_specs=P(), out_specs=P(), check_vma=False
     )
     x = jax.ShapeDtypeStruct((d,), jnp.float32, sharding=NamedSharding(mesh, P()))
-    with one_copy.never_saved():
-        traced = jax.jit(mapped).trace(x)
+    traced = jax.jit(mapped).trace(x)
     return wire.intended(traced.lower(lowering_platforms=("cpu",))).bytes_per_worker
 
 
@@ -80,9 +79,8 @@ def _shares(tx: Any, n: int, d: int, times: range) -> list[tuple[float, ...]]:
         return _with_branches(_update(tx), select)(x, state, x)[1], taken
 
     def run(x):
-        return jax.lax.scan(functools.partial(step, x), tx.init(x), length=times.stop)[
-            1
-        ]
+        state = accepting(tx).init(x)
+        return jax.lax.scan(functools.partial(step, x), state, length=times.stop)[1]
 
     taken = jax.jit(jax.vmap(run, axis_name=AXIS))(jnp.zeros((n, d), jnp.float32))
     counts = [np.sum(np.asarray(t)[:, times.start :], (0, 1)) for t in taken]

@@ -91,7 +91,7 @@ class Layout:
                 return _vector(updates), state
 
             def init(params):
-                return tx.init(self.tree(params))
+                return extra_args.accepting(tx).init(self.tree(params))
 
             return optax.GradientTransformationExtraArgs(init, update)
 

@@ -21,7 +21,7 @@ from jax.interpreters import ad, batching
 
 from bagua_jax import compressors, primitives
 from bagua_jax._internal import structures
-from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs import flow, forms, kinds, running
 from bagua_jax.compressors import numerics
 from bagua_jax.theory._by_name import AXIS, update
@@ -152,7 +152,7 @@ def traced(
         moves, state = update(make(), gradients, state, x, extra_args(gradient))
         return jax.tree.map(jnp.add, x, moves), state
 
-    init, both = trace(lambda x: (x, make().init(x)))(like)
+    init, both = trace(lambda x: (x, accepting(make()).init(x)))(like)
     closed, after = trace(step)(both, like)
     if [a.shape for a in closed.out_avals] != [a.shape for a in init.out_avals]:
         change = structures.change(both[1], after[1]) or "the update has another shape"

@@ -15,7 +15,7 @@ import optax
 from numpy.typing import ArrayLike
 
 from bagua_jax._internal import arguments, structures
-from bagua_jax._internal.extra_args import GradientFn, extra_args
+from bagua_jax._internal.extra_args import GradientFn, accepting, extra_args
 from bagua_jax._internal.jaxprs import draws
 from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax._internal.warning import warn
@@ -301,7 +301,7 @@ class Simulation:
                     )
                 return jax.lax.scan(step, carry, noise, self._block)
 
-            first = jnp.int32(0), x, with_key(tx.init(x), key)
+            first = jnp.int32(0), x, with_key(accepting(tx).init(x), key)
             if self._blocks:  # they run past the last step, and so record its result
                 _, path = jax.lax.scan(block, first, jnp.arange(self._blocks))
                 return jax.tree.map(

@@ -1,7 +1,7 @@
 """Exchange gradients with an algorithm, and keep its state outside of the optimizer."""
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import processes, resizing
 from bagua_jax._internal import debugging, jaxprs, mesh_axes, placeholders, traits
 from bagua_jax._internal.complex_pairs import is_complex
+from bagua_jax._internal.extra_args import accepting
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.precision import wide_dtype
 from bagua_jax.compressors import Compressor
@@ -90,6 +91,7 @@ def exchange_state(
     """
     caller = "exchange_state"
     if isinstance(exchange, Compressor):
+        _require_a_place(saved or {}, ())
         return {}
     grid, params = Grid.of(workers), trees.trained(trees.without_variables(params))
     shapes = jax.tree.map(
@@ -97,10 +99,11 @@ def exchange_state(
     )
     plan = _Plan.of(exchange, workers, shapes, caller)
     if not plan.names:
+        _require_a_place(saved or {}, trees.names(plan.types))
         return {}
 
     def init(_):
-        return exchange.init(
+        return accepting(exchange).init(
             jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
         )
 
@@ -184,7 +187,7 @@ class _Plan(NamedTuple):
             )
 
         def init(params):
-            state = exchange.init(params)
+            state = accepting(exchange).init(params)
             _require_gradient_side(state, caller)
             wrapper.require_inside(state, Grid.of(workers).axes)
             return state
@@ -321,6 +324,7 @@ def _continued(
         raise ValueError(f"exchange_state: in saved, {states.OTHER_SHARDS}")
     shapes = {name: np.shape(x) for name, x in saved.items()}
     if has_same(_NODES) and all(shapes.get(k) == x.shape for k, x in fresh.items()):
+        _require_a_place(saved, [*fresh, *trees.names(plan.types)])
         own = {
             k: x if isinstance(x, jax.Array) else _fetch(x) for k, x in saved.items()
         }
@@ -336,6 +340,7 @@ def _continued(
     before = plan._replace(types=_owned.types_on(shape, plan.types))
     saved = layouts.to_own_parts(saved, _owned.types_on(shape, plan.types, (count,)))
     old = before.from_dict(saved, count, lambda x: x[0], error)
+    _require_a_place(saved, [*fresh, *trees.names(plan.types)])
     if shape == workers.shape:
         return {name: saved[name].astype(x.dtype) for name, x in fresh.items()}
     n = workers.num_workers
@@ -352,6 +357,18 @@ def _continued(
     _, new = resizing.resize((model, old), specs, (model, new), workers=n, nodes=nodes)
     stack = lambda x, s: jnp.broadcast_to(x, (n, *x.shape)) if s == P() else x  # noqa: E731
     return fresh | plan.to_dict(jax.tree.map(stack, new, plan.specs))
+
+
+def _require_a_place(saved: Mapping[str, Any], names: Iterable[str]) -> None:
+    """Refuse saved entries that a state with these names would drop."""
+    known = {*names, _NODES, _SHARDS}
+    if lost := [name for name, x in saved.items() if name not in known and np.size(x)]:
+        raise ValueError(
+            f"exchange_state: saved has {', '.join(map(repr, lost[:3]))}"
+            f"{' and more' * (len(lost) > 3)}, for which this exchange has no place. "
+            "Pass the exchange and the parameters that it was saved with. To "
+            "give these entries up, delete them from saved."
+        )
 
 
 def _is_cell(x: Any) -> bool:

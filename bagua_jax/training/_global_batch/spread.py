@@ -9,8 +9,6 @@ import numpy as np
 import optax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import remainders
-from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.training import loops, sharding
 from bagua_jax.training._exchange.codecs import SCOPE
 from bagua_jax.training._exchange.grid import Grid
@@ -163,9 +161,7 @@ def spread(
         one = jax.tree.map(
             lambda g, dtype: jax.ShapeDtypeStruct(g.shape[1:], dtype), stacks, dtypes
         )
-        specs = added_fields.match(
-            state_specs(one, spec), state, lambda _: workers.spec
-        )
+        specs = state_specs(one, spec)
         state = placing.annotate(grid, state, specs, undo=True)
         is_widened = any(jax.tree.leaves(jax.tree.map(_differs, stacks, dtypes)))
 
@@ -177,7 +173,7 @@ def spread(
 
         out_specs = specs, jax.tree.map(lambda _: spec, one)
         # Eager calls then compile once.
-        key = "update", _key(one, spec), is_widened, len(remainders.find(specs))
+        key = "update", _key(one, spec), is_widened
         program = None if constants else cache.get(key)
         if program is None:
             program = workers.program(step, (specs, workers.spec, spec, P()), out_specs)

@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax.sharding import AbstractMesh, Mesh
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import remainders, replication
 from bagua_jax._internal.jaxprs import forms
-from bagua_jax._internal.old_versions import added_fields
 from bagua_jax._internal.workarounds import nested_maps
 from bagua_jax._internal.workarounds.fusion import are_buckets_ordered
 from bagua_jax.primitives import _packed, on_nodes, varying_axes, worker_local
@@ -115,13 +115,27 @@ def _without_shared_remainders(
 ) -> Callable[..., Any]:
     """Keep remainders with the spec ``P()`` at zero, as ``update`` does on devices."""
     tree = jax.tree.unflatten(jax.tree.structure(args), specs)
-    tree = remainders.change(tree, lambda r: None if P() in jax.tree.leaves(r) else r)
+
+    def without(spec, state):
+        is_shared = P() in jax.tree.leaves(remainders.of(spec))
+        return remainders.replaced(state, None) if is_shared else state
+
+    def with_zeros(like, state):
+        if remainders.of(like) is None or remainders.of(state) is not None:
+            return state
+        return remainders.replaced(state, optax.tree.zeros_like(like.remainder))
 
     def plain(*args):
-        out = fn(*added_fields.match(args, tree))
-        return added_fields.match(out, types, jnp.zeros_like)
+        out = fn(*_map_states(without, tree, args))
+        return _map_states(with_zeros, types, out)
 
     return plain
+
+
+def _map_states(fn: Callable[[Any, Any], Any], like: Any, tree: Any) -> Any:
+    """Map over two trees, down to the states that have remainders in the first."""
+    parts, structure = jax.tree.flatten(like, lambda x: remainders.of(x) is not None)
+    return structure.unflatten(map(fn, parts, structure.flatten_up_to(tree)))
 
 
 def _abstract_mesh_of(workers: Any) -> AbstractMesh:

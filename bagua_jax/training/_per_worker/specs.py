@@ -15,8 +15,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal.old_versions import added_fields
-
 BATCH = "batch"
 
 
@@ -71,8 +69,7 @@ def broadcast(args: tuple, specs: Any, caller: str, name: str = "in_specs") -> l
     if is_spec(specs):
         specs = (specs,) * len(args)
     try:
-        matched = added_fields.match(tuple(specs), tuple(args), lambda _: P())
-        full = jax.tree.broadcast(matched, tuple(args), is_leaf=is_spec)
+        full = jax.tree.broadcast(tuple(specs), tuple(args), is_leaf=is_spec)
     except (TypeError, ValueError) as error:
         raise ValueError(
             f"{caller}: {name} must be one spec, or a tuple with a spec or tree of "

@@ -275,3 +275,18 @@ def test_a_state_of_other_workers_or_parameters_is_refused():
         threaded(FOUR, FEEDBACK)(DENSE, state, BATCHES[0])
     with pytest.raises(ValueError, match="exchange_state: saved must have"):
         exchange_state(FEEDBACK, FOUR, {"other": DENSE["up"]}, saved=state)
+
+
+@pytest.mark.parametrize("n", [4, 2])
+def test_saved_entries_that_the_new_state_lacks_are_refused(n):
+    def feedback(where):
+        return alg.bytegrad(axis_name="workers", error_feedback=where)
+
+    params, workers = jnp.zeros(9), Workers.simulate(n)
+    saved = exchange_state(feedback("both"), Workers.simulate(4), params)
+    for other in feedback("worker"), feedback("none"), topk(0.5):
+        with pytest.raises(ValueError, match="saved has '.*error.*no place"):
+            exchange_state(other, workers, params, saved=saved)
+    kept = {name: x for name, x in saved.items() if "owner" not in name}
+    state = exchange_state(feedback("worker"), workers, params, saved=kept)
+    assert state.keys() == kept.keys()

@@ -133,9 +133,9 @@ def test_a_scaled_weight_holds_and_loses_momentum_by_the_size_of_the_edit():
     state = run(step, {"params": jnp.ones(9)}, 4)
     old = jax.device_get(state["exchange"])
     new = step.replace(state, lambda s: {"params": factors * s["params"]})["exchange"]
-    velocity = kept * np.asarray(old.outer_velocity)
+    velocity = kept * np.asarray(old.outer_state[0].trace)
     np.testing.assert_allclose(new.anchor, factors * old.anchor, rtol=1e-6)
-    np.testing.assert_allclose(new.outer_velocity, velocity, rtol=1e-6)
+    np.testing.assert_allclose(new.outer_state[0].trace, velocity, rtol=1e-6)
 
 
 def test_an_edit_after_every_step_warns_once():

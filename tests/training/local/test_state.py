@@ -58,8 +58,8 @@ def test_orbax_resumes_in_mid_round_bit_for_bit_and_on_other_meshes(tmp_path):
             step, like = begin(shape, algorithm)
             state = step.resize(files.restore(tmp_path / "3", step.abstract(4)), like)
             assert distance(step.average(state), mean) < 1e-6
-            velocity = state["exchange"].outer_velocity
-            assert distance(velocity, exchange.outer_velocity[0]) == 0
+            velocity = state["exchange"].outer_state[0].trace
+            assert distance(velocity, exchange.outer_state[0].trace[0]) == 0
             each = train(step, state, BATCHES[3:4])[0]["each"]["params"]
             assert np.ptp(np.asarray(each), 0).max() == 0  # the round has ended
 
@@ -241,7 +241,7 @@ def test_an_edit_starts_the_algorithm_again_only_for_its_weights(in_mid_round):
     old, new = before["exchange"], state["exchange"]
     assert distance(state["each"]["params"], edited) == 0
     assert distance(new.anchor, old.anchor | {"a": edited["a"].mean()}) < 1e-6
-    assert distance(new.outer_velocity, old.outer_velocity | {"a": 0}) == 0
+    assert distance(new.outer_state[0].trace, old.outer_state[0].trace | {"a": 0}) == 0
     assert new.count == old.count
 
 
@@ -252,7 +252,7 @@ def test_a_restored_model_starts_the_algorithm_again(in_mid_round):
     model = {"a": 9, "b": before["each"]["params"]["b"].mean()}
     assert distance(state["each"]["params"], model) < 1e-6
     assert distance(state["exchange"].anchor, model) < 1e-6
-    assert distance(state["exchange"].outer_velocity, {"a": 0, "b": 0}) == 0
+    assert distance(state["exchange"].outer_state[0].trace, {"a": 0, "b": 0}) == 0
     assert state["each"]["total"].tolist() == [6, 18]
 
 

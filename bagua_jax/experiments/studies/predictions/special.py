@@ -337,7 +337,7 @@ def ecd():
 
 
 def model_and_estimates(params, state):
-    return params, state.mixed_estimates
+    return params, params + state.offset
 
 
 @row("C.1", MONTE_CARLO, quick=False)

@@ -82,7 +82,13 @@ class Exchange:
 
     @functools.cached_property
     def copies(self) -> list[bool]:
-        """For each parameter, whether that first state depends on its value."""
+        """For each parameter, whether that first state depends on its value.
+
+        A state that holds its copies as differences from the model counts, too.
+        """
+        state = self.structure.unflatten(range(self.structure.num_leaves))
+        if any(map(_is_relative, jax.tree.leaves(state, is_leaf=_is_relative))):
+            return [True] * len(self._types)
         axes = list(zip(self.peers.axes, self.peers.shape, strict=True))
         types = [t.update(dtype=precision.wide_dtype(t)) for t in self._types]
         with placing.context(None), warnings.catch_warnings(action="ignore"):
@@ -265,3 +271,7 @@ def stored(state: Any) -> list[jax.Array]:
     """Return a state's arrays, with keys as integers, which any format can save."""
     leaves = map(jnp.asarray, jax.tree.leaves(state))
     return [jax.random.key_data(x) if trees.is_key(x) else x for x in leaves]
+
+
+def _is_relative(state: Any) -> bool:
+    return hasattr(state, "_is_relative")

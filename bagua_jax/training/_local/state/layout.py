@@ -14,7 +14,7 @@ import optax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import complex_pairs, precision, warning
-from bagua_jax._internal.old_versions import added_fields
+from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.remainders import is_narrow, rounded
 from bagua_jax._internal.selecting import Selection
 from bagua_jax.training._local.analysis.ties import Ties
@@ -95,7 +95,6 @@ class Layout:
         self.ordinary, self.stacked, self.params = ordinary, list(stacked), params
         self.ties, self.workers, self._algorithm = ties, workers, algorithm
         self.narrow = [k for k in params.indices if is_narrow(ordinary.types[k])]
-        self._beside_params = sorted({*np.flatnonzero(stacked)} - {*params.indices})
         axis, sizes = workers.axes[0], dict(getattr(workers.mesh, "shape", {}))
         # Axes of size 1 are left out, because they would only make more buckets.
         inside = {a for a, size in sizes.items() if a != axis and size > 1}
@@ -273,25 +272,10 @@ class Layout:
     def arrays(self, state: LocalState) -> Arrays:
         """Return the arrays of a state, wherever they are.
 
-        Version 0.4 stored a frozen master weight once, and all that follows from it.
-        Such leaves get a row for each of the state's workers. Versions before 0.8
-        stored no residual, which starts at zero.
-
         Raises:
             ValueError: if it has another number of them.
         """
-        if "exchange" in state:
-            like = self.exchange.structure.unflatten(self.types.exchange)
-            exchange = added_fields.match(state["exchange"], like, jnp.zeros_like)
-            state = {**state, "exchange": exchange}
-        names = self.exchange.similar
-        if "similar" not in state and len(set(names.values())) > 1:
-            raise ValueError(
-                "local_training: this state has no entry 'similar', so the algorithm's "
-                f"arrays of {' and '.join([*names][:2])} may be stored in "
-                "each other's sharding. Open it on the mesh that saved it, with "
-                "bagua_jax.saving.upgrade(state, step.abstract())."
-            )
+        layouts.refuse_old(state.get("exchange"), "local_training")
         arrays = Arrays(
             trees.flatten(state["each"])[0],
             *(jax.tree.leaves(state.get(key)) for key in Arrays._fields[1:]),
@@ -303,16 +287,6 @@ class Layout:
                     f"got {len(found)}. For another model, optimizer or algorithm, "
                     "start with step.init(ordinary_state, *inputs)."
                 )
-        rows = np.shape(arrays.each[self.params.indices[0]])[:1]
-        for k in self._beside_params:
-            if np.shape(arrays.each[k]) == self.ordinary.types[k].shape:
-                is_here = rows == self.workers.shape[:1]
-                sharding = self.shardings.each[k] if is_here else None
-                x = placing.put(arrays.each[k], self.inner[k] if is_here else None)
-                with placing.context(self.workers.mesh if is_here else None):
-                    arrays.each[k] = placing.filled(
-                        x, rows + x.shape, x.dtype, sharding
-                    )
         return arrays
 
     def unwrap(self, state: LocalState) -> Arrays:

@@ -1,25 +1,41 @@
 """Running statistics among a model's leaves, which must be averaged, not extrapolated.
 
 An outer step with momentum would carry a falling variance below zero. Statistics are
-known by their type, ``nnx.BatchStat``.
+known by their type, ``nnx.BatchStat``. ``local_training`` adds those that it finds in
+the program of a step.
 """
 
+import contextlib
+import itertools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
 
+from bagua_jax._internal.workarounds.contexts import TraceContext
 
-def is_statistic(node: Any) -> bool:
-    """Return whether a node of a tree is an ``nnx.BatchStat``."""
+_PATHS = TraceContext[frozenset[tuple]]()
+
+
+def including(model: Any, marks: Sequence[bool]) -> contextlib.AbstractContextManager:
+    """Let the marked leaves of a model count as statistics inside of a ``with``."""
+    paths = dict(jax.tree.leaves_with_path(model))
+    return _PATHS(frozenset(itertools.compress(paths, marks)) or None)
+
+
+def _is_typed(node: Any) -> bool:
     return isinstance(node, getattr(sys.modules.get("flax.nnx"), "BatchStat", ()))
 
 
 def flags(tree: Any) -> list[bool]:
-    """Return for each leaf of a tree whether it is a statistic."""
-    nodes = jax.tree.leaves(tree, is_leaf=is_statistic)
-    return [is_statistic(node) for node in nodes for _ in jax.tree.leaves(node)]
+    """Return for each leaf of a tree like the model whether it is a statistic."""
+    nodes = jax.tree.leaves(tree, is_leaf=_is_typed)
+    typed = [_is_typed(node) for node in nodes for _ in jax.tree.leaves(node)]
+    if (paths := _PATHS.value) is None:
+        return typed
+    pairs = zip(typed, jax.tree.leaves_with_path(tree), strict=True)
+    return [yes or path in paths for yes, (path, _) in pairs]
 
 
 def replaced(

@@ -119,8 +119,8 @@ def scaffold(
         return 1 if schedule is None else schedule(count)
 
     def outer_step(x, move):
-        size = 1 if running_statistics.is_statistic(x) else outer_learning_rate
-        return jax.tree.map(lambda x, move: x + size * move, x, move)
+        stepped = jax.tree.map(lambda x, move: x + outer_learning_rate * move, x, move)
+        return running_statistics.replaced(stepped, optax.tree.add(x, move))
 
     def end_round(client, y, x, c_i, c):
         def control(c_i, c, y, x):
@@ -132,7 +132,7 @@ def scaffold(
 
         c_i = jax.tree.map(control, c_i, c, y, x)
         move, c = client.mean((optax.tree.sub(y, x), c_i))
-        x = jax.tree.map(outer_step, x, move, is_leaf=running_statistics.is_statistic)
+        x = outer_step(x, move)
         return x, x, c_i, c
 
     def step(y, state, plan, client):

@@ -10,7 +10,6 @@ import jax
 import numpy as np
 
 from bagua_jax import processes
-from bagua_jax._internal import warning
 
 Read = Callable[[str], np.ndarray | None]
 """Returns the array that a checkpoint has under a name, or ``None``."""
@@ -24,15 +23,17 @@ def attach(
     caller: str,
     save: Callable[[], Mapping[str, Any]],
     load: Callable[[Read], None],
+    has_arrays: bool = True,
 ) -> None:
     """Add arrays to all that Keras saves of a model. Other models ignore them.
 
     Args:
         model: the Keras model; it is changed in place.
         name: under which the arrays are stored.
-        caller: named in the warning.
+        caller: named in errors.
         save: returns the arrays, on any devices; their names have no slash.
         load: called whenever Keras loads the model's variables.
+        has_arrays: whether ``save`` returns any after the first step.
     """
 
     def save_own_variables(store):
@@ -50,13 +51,18 @@ def attach(
         # Users restore into the tree of a new model, so theirs must keep its structure.
         if arrays and is_keras:
             tree[_PART][name] = {key: _as_text(_fetch(x)) for key, x in arrays.items()}
-        elif arrays:
-            warning.warn(
-                f"{caller}: get_state_tree has only the model's variables, so a run "
-                "that resumes from it loses the state of the workers. Save with "
-                "model.save_weights or keras.callbacks.OrbaxCheckpoint."
-            )
         return tree
+
+    def set_state_tree(state_tree):
+        if has_arrays and _is_in_mid_run(state_tree):
+            raise ValueError(
+                f"{caller}: this state tree is from the middle of a run, but has only "
+                "the model's variables, so the state of the workers would be lost. "
+                "Save with model.save_weights or keras.callbacks.OrbaxCheckpoint, and "
+                "resume with model.load_weights. To go on without that state, call "
+                f"set_state_tree before {caller}, or leave out 'optimizer_variables'."
+            )
+        type(model).set_state_tree(model, state_tree)
 
     def load_weights(filepath, *args, **kwargs):
         trees = []  # only a checkpoint of Orbax gives one
@@ -64,9 +70,9 @@ def attach(
         try:
             type(model).load_weights(model, filepath, *args, **kwargs)
         finally:
-            del model.set_state_tree
+            model.set_state_tree = set_state_tree
         for tree in trees:
-            model.set_state_tree(tree)
+            type(model).set_state_tree(model, tree)
             if texts := _texts(filepath, tree, name):
                 load({key: _from_text(text) for key, text in texts.items()}.get)
 
@@ -77,6 +83,14 @@ def attach(
     layer.load_own_variables = load_own_variables
     object.__setattr__(model, f"_{name}", layer)
     model.get_state_tree, model.load_weights = get_state_tree, load_weights
+    model.set_state_tree = set_state_tree
+
+
+def _is_in_mid_run(tree: Mapping[str, Any]) -> bool:
+    """Return whether a state tree has an optimizer that has taken steps."""
+    leaves = jax.tree.leaves_with_path(tree.get("optimizer_variables"))
+    counts = [x for path, x in leaves if "iteration" in jax.tree_util.keystr(path[-1:])]
+    return any(_fetch(x).any() for x in counts)
 
 
 def _fetch(x: Any) -> np.ndarray:

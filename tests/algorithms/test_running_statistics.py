@@ -101,11 +101,11 @@ def test_the_background_gives_every_worker_the_mean(name):
     np.testing.assert_allclose(found, np.stack([mean] * 4), atol=1e-6)
 
 
-def test_linens_statistics_cause_a_warning_only_in_an_outer_model():
+def test_linens_statistics_without_a_proof_are_refused_only_in_an_outer_model():
     state = {"params": jnp.ones(SIZE), "batch_stats": {"var": jnp.ones(SIZE)}}
     diloco = of("diloco")()
     both = lambda s: (s["params"], s["batch_stats"])  # noqa: E731
-    with pytest.warns(UserWarning, match=r"statistics, such as state\['batch_stats'\]"):
+    with pytest.raises(ValueError, match=r"such as statistics: state\['batch_stats'\]"):
         local_step(diloco, both).init(state, TARGETS)
     apart = optax.partition({"p": diloco, "s": of("local_sgd")()}, ("p", "s"))
     local_step(apart, both).init(state, TARGETS)

@@ -283,11 +283,6 @@ WRONG = {
     "shard_map, chain, JAX sums": "0.25 times .* multiply SGD's learning rate by 4",
     "shard_map, bytegrad, JAX sums": "multiply SGD's learning rate by 4",
     "shard_map, bytegrad, JAX sums, mean in loss": "are compressed, .* by bytegrad",
-    "local, -, forgets one, dropout": rf"{APART}\[2\].*params=",
-    "local, -, global share, pairs": "divides a sum by 24",
-    "local, -, global size": "divides a sum by 24",
-    "local, -, global size, clips": "divides a sum by 24",
-    "local, -, global size, dropout, statistics, adam": "divides a sum by 24",
     "local, -, sum loss": "0.25 times .* a sum over rows",
     "local, -, dropout, fixed key": 'same random numbers .* noise="all"',
     "local, -, whole batch": "the same gradient",
@@ -302,7 +297,7 @@ WRONG = {
     "pmap, none",
     "data_parallel, gradients, whole batch, dropout",
     "shard_map, bytegrad, JAX sums, mean in loss",
-    "local, -, global size, dropout, statistics, adam",
+    "local, -, sum loss",
 )
 @pytest.mark.parametrize("case", WRONG)
 def test_a_wrong_edit_is_different_with_its_cause(case):
@@ -310,6 +305,20 @@ def test_a_wrong_edit_is_different_with_its_cause(case):
     assert re.match(f"different: .*{WRONG[case]}", verdict), verdict
     if case.split(", ")[1] not in ("bytegrad", "gossip"):  # it is exact already
         assert not re.search("compressed|gradient_allreduce|local_sgd", verdict)
+
+
+REFUSED = {
+    "local, -, forgets one, dropout": r"trains state\['params'\]\[2\].*params=",
+    "local, -, global share, pairs": "divides a sum by 24",
+    "local, -, global size": "divides a sum by 24",
+    "local, -, global size, dropout, statistics, adam": "divides a sum by 24",
+}
+
+
+@pytest.mark.parametrize("case", REFUSED)
+def test_a_refusal_of_the_new_step_is_raised(case):
+    with pytest.raises(ValueError, match=REFUSED[case]):
+        report(case)
 
 
 CHANGED = {
@@ -345,7 +354,6 @@ def test_a_right_edit_that_changes_the_step_is_undecided_and_not_blamed(case):
             f"different: the loss of a second step shows that {APART}",
         ),
         ("local, -, dropout", "undecided"),
-        ("local, -, forgets one", rf"different: .* second step .*{APART}\[2\]"),
     ],
 )
 def test_steps_that_cannot_be_traced_are_judged_by_their_results(case, verdict):
@@ -420,8 +428,7 @@ def test_a_log_may_differ_only_as_the_plain_step_does_on_fewer_rows(factor, verd
     new = bagua_jax.local_training(
         make(factor), EVERY_STEP, workers, params=lambda w: w
     )
-    with pytest.warns(UserWarning, match="divides a sum by 24"):
-        said = compare(make(1), new, PARAMS[0], sharded(ROWS))
+    said = compare(make(1), new, PARAMS[0], sharded(ROWS))
     assert re.match(rf"{verdict}: .*\['pairs'\] differs", said), said
 
 
@@ -456,7 +463,7 @@ def test_a_local_step_and_its_state_go_on_as_if_nothing_had_happened(moment):
         state = step(first, batch)[0] if moment == "training" else first
         state = step.init(first, batch) if moment == "own state" else state
         new = (lambda s, x: step(s, x)) if moment == "wrapped" else step
-        for _ in range(3 * is_compared):  # the third ordinary state in a row would warn
+        for _ in range(4 * is_compared):  # a loop with so many restarts is refused
             given = (first, state) if moment == "own state" else first
             said = compare(plain, new, given, batch)
             assert said.startswith("equal") and "bytes per worker" in said
@@ -514,7 +521,7 @@ def test_the_state_may_be_several_arguments_and_may_gain_the_feedback(form):
 @pytest.mark.release_except("0.0-True-equal")
 @pytest.mark.parametrize(
     ("rate", "is_whole", "verdict"),
-    [(0.0, True, "equal"), (0.3, True, "undecided"), (0.3, False, "different")],
+    [(0.0, True, "equal"), (0.3, True, "undecided"), (0.0, False, "equal")],
 )
 def test_an_nnx_step_that_works_in_place_is_compared_with_its_local_form(
     rate, is_whole, verdict
@@ -533,9 +540,11 @@ def test_an_nnx_step_that_works_in_place_is_compared_with_its_local_form(
 
     select = nnx.Param if is_whole else lambda s: s[0].layers[0]
     workers = Workers.on(mesh_of(), "data")
-    step = bagua_jax.local_training(plain, EVERY_STEP, workers, params=select)
-    with warnings.catch_warnings(action="error" if is_whole else "ignore"):
-        said = compare(plain, step, (model, optimizer), sharded(ROWS))
+    personal = None if is_whole else lambda s: s[0].layers[2]
+    step = bagua_jax.local_training(
+        plain, EVERY_STEP, workers, params=select, personal=personal
+    )
+    said = compare(plain, step, (model, optimizer), sharded(ROWS))
     assert said.startswith(verdict) and "bytes per worker" in said, said
     assert optimizer.step[...] == 0
 

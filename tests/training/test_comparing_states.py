@@ -376,15 +376,12 @@ APART = {
 }
 
 
-@pytest.mark.release_except("True-diloco")
+@pytest.mark.release_except("diloco")
 @pytest.mark.parametrize("name", APART)
-@pytest.mark.parametrize("is_whole", [True, False])
-def test_models_are_apart_on_purpose_only_if_the_algorithm_covers_them(name, is_whole):
+def test_models_may_be_apart_on_purpose(name):
     plain = edit_of("local", "sgd").plain
-    select = lambda s: s["params"] if is_whole else s["params"]["b"]  # noqa: E731
+    select = lambda s: s["params"]  # noqa: E731
     workers = Workers.on(mesh_of(), "data")
     step = bagua_jax.local_training(plain, APART[name], workers, params=select)
-    with warnings.catch_warnings(action="error" if is_whole else "ignore"):
-        said = compare(plain, step, first_state(OPTIMIZERS["sgd"]), sharded(ROWS))
-    assert (f"{name} keeps their models apart on purpose" in said) == is_whole, said
-    assert ("Let the algorithm cover" in said) != is_whole
+    said = compare(plain, step, first_state(OPTIMIZERS["sgd"]), sharded(ROWS))
+    assert f"{name} keeps their models apart on purpose" in said, said

@@ -6,7 +6,7 @@ an array of a step's state; sets of leaves are integers, with a bit for each.
 
 import collections
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
@@ -83,6 +83,14 @@ def _is_predicate(x: Sum) -> bool:
 
 def _choose(predicate: Sum, no: Sum, yes: Sum) -> Sum:
     return add(no, _times(predicate, add(yes, no, -1)))
+
+
+def members(leaves: int) -> Iterator[int]:
+    """Yield the leaves of a set in ascending order, without testing each bit."""
+    while leaves:
+        lowest = leaves & -leaves
+        yield lowest.bit_length() - 1
+        leaves ^= lowest
 
 
 def unknowns(*sums: Sum) -> set[int]:

@@ -208,8 +208,6 @@ def on_equal_rows(found: Comparison, plain: Program, new: Program, shards: int) 
     def has_factor(x: float) -> bool:
         return shards > 1 and bool(np.isclose(factor, x, max(found.rules.rtol, 1e-3)))
 
-    if new.built_in:
-        return f"{new.built_in[0]}. {_OWN_BATCH_SIZE}"
     if has_factor(1 / shards) and (first == loss or loss in found.sums):
         return (
             "the loss is a sum over rows, or divides by the size of the global batch. "

@@ -27,10 +27,9 @@ class Rules(NamedTuple):
     Attributes:
         rtol: a relative difference that always counts as rounding.
         epsilon: the relative size of the plain step's rounding errors.
-        allows_sums: whether a number of each worker may be its term of a sum, such as
-            its count of tokens.
-        local_workers: as in :class:`.Program`. Such a term then lacks a worker axis if
-            it is a constant, such as the number of rows.
+        local_workers: as in :class:`.Program`. A number of each worker may be its term
+            of a sum, such as its count of tokens. With local workers, such a term lacks
+            a worker axis if it is a constant, such as the number of rows.
         models: the number of models that each call may add up. That rounds the weights,
             and not only their updates.
         allows_own_keys: whether each worker may advance a key in its own way.
@@ -38,7 +37,6 @@ class Rules(NamedTuple):
 
     rtol: float
     epsilon: float
-    allows_sums: bool
     local_workers: int
     models: int
     allows_own_keys: bool
@@ -95,6 +93,7 @@ class Comparison:
         self.apart = [
             k
             for k in (*self.arrays, *carried)
+            if k not in matching.personal
             if self._is_apart(k, new[k]) and not self._is_apart(k, plain[k])
         ]
 
@@ -221,7 +220,7 @@ class Comparison:
         return {
             k: count
             for k, count in counts.items()
-            if self.rules.allows_sums and has_arrays and count
+            if has_arrays and count
             if not self.new[k].ndim or k in self.matching.discrete
             if k not in self.matching.parameters
             if not self._exact[k].allows(self.moved[k])

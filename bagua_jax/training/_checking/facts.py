@@ -5,7 +5,6 @@ algorithm or one batch hides. A step that cannot be traced has none.
 """
 
 import dataclasses
-from collections.abc import Sequence
 from typing import Any
 
 from bagua_jax.training._checking.arrays import Path
@@ -27,6 +26,7 @@ class Program:
         computed: those of the arrays that it computes.
         passed_on: those of the arrays that it returns as it got them.
         unexchanged: those of the arrays that no algorithm changes.
+        personal: those of the arrays that each worker trains alone on purpose.
         placements: those of the algorithms in it, such as ``"weight"``.
         algorithms: their names.
         has_compressor: whether ``exchange=`` sends something without an algorithm.
@@ -42,7 +42,6 @@ class Program:
         averages_a_sum: if it averages gradients that JAX has summed, over how many.
             Their sum may still be the mean, if the loss divides by that number.
         gathers_in_loss: whether the loss gathers what the algorithm's workers hold.
-        built_in: the lines of a local step that use the size of the global batch.
     """
 
     is_known: bool = False
@@ -52,6 +51,7 @@ class Program:
     computed: set[Path] = dataclasses.field(default_factory=set)
     passed_on: set[Path] = dataclasses.field(default_factory=set)
     unexchanged: set[Path] = dataclasses.field(default_factory=set)
+    personal: set[Path] = dataclasses.field(default_factory=set)
     placements: set[str] = dataclasses.field(default_factory=set)
     algorithms: set[str] = dataclasses.field(default_factory=set)
     has_compressor: bool = False
@@ -66,7 +66,6 @@ class Program:
     reads_own_gradient: str = ""
     averages_a_sum: int = 0
     gathers_in_loss: bool = False
-    built_in: Sequence[str] = ()
 
     @property
     def exchanges_models(self) -> bool:

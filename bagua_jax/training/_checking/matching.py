@@ -78,6 +78,7 @@ class Matching:
         dropped: the parts of the state that the plain step computes, and the new one is
             known to pass on.
         unexchanged: those that no algorithm of the new step changes.
+        personal: those that each of its workers trains alone on purpose.
         stacked: the results that have a device axis in the plain step.
         workers: the length of the worker axis of a result, if only the new step has it.
         copies: as in :class:`.Rows`.
@@ -95,6 +96,7 @@ class Matching:
     lost: list[Path]
     dropped: list[Path]
     unexchanged: set[Path]
+    personal: set[Path]
     stacked: set[Path]
     workers: dict[Path, int]
     copies: int
@@ -141,6 +143,7 @@ class Matching:
         computed = _among(plain, programs[0].computed)
         passed_on = _among(new, programs[1].passed_on)
         unexchanged = _among(new, programs[1].unexchanged)
+        personal = _among(new, programs[1].personal)
         shapes = {k: new.values[pairs[k]].value.shape for k in pairs.keys() - stacked}
         return cls(
             pairs=pairs,
@@ -155,6 +158,7 @@ class Matching:
             lost=[k for k in unmatched if k in carried and k not in replaced],
             dropped=[k for k in pairs if k in computed and pairs[k] in passed_on],
             unexchanged={k for k in pairs if pairs[k] in unexchanged},
+            personal={k for k in pairs if pairs[k] in personal},
             stacked=stacked,
             workers={k: shape[0] for k, shape in shapes.items() if shape != ours[k]},
             copies=rows.copies,

@@ -36,7 +36,7 @@ def _of_local_step(call: Call) -> Program:
         has_same_noise=bool(draws["equal"]),
         has_one_gradient=count > 1 and not cuts and not draws["own"],
         differs_only_by_noise=count > 1 and not cuts,
-        built_in=call.built_in,
+        personal=call.personal(),
     )
     if traced := steps.attempt(lambda: _trace(*call.of_worker())):
         _note_origins(traced, program)

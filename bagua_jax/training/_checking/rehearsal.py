@@ -9,10 +9,12 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from bagua_jax.training._checking.arrays import Path
 from bagua_jax.training._local import step
 from bagua_jax.training._local.analysis import batches
-from bagua_jax.training._local.arrays import trees
+from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.state.layout import is_local_state
 from bagua_jax.training._local.step import LocalStep
 from bagua_jax.training._local.variant import split_inputs
@@ -48,15 +50,32 @@ class Call(NamedTuple):
 
     def unexchanged(self) -> set[Path]:
         """Return the paths of the arrays in the state that ``params=`` leaves out."""
-        layout = self.step._layout
-        form, selected = layout.ordinary.form, set(layout.params.indices)
-        paths = form.pick(trees.paths(form.structure))
-        return {path for k, path in enumerate(paths) if k not in selected}
+        selected = set(self.step._layout.params.indices)
+        return {path for k, path in enumerate(self._paths()) if k not in selected}
 
-    @property
-    def built_in(self) -> list[str]:
-        """The lines of the step that use the size of the global batch."""
-        return self.step._settings.built_in
+    def personal(self) -> set[Path]:
+        """Return the paths of the arrays that ``personal=`` selects."""
+        paths = self._paths()
+        return {paths[k] for k in self.step._variants.last.personal}
+
+    def _paths(self) -> list[Path]:
+        form = self.step._layout.ordinary.form
+        return form.pick(trees.paths(form.structure))
+
+
+def with_whole_counters(function: Any, state: Any) -> Any:
+    """Give each worker the total of a counter of rows, as the stand-ins start with."""
+    if not (isinstance(function, LocalStep) and is_local_state(state)):
+        return state
+    found = function._variants.find(state)
+    each, form = trees.flatten(found.state["each"])
+    if counters := found.layout.ties.counters:
+        totals = found.layout.average(found.layout.unwrap(found.state))
+        for k in counters:
+            total = np.broadcast_to(placing.fetch(totals[k]), np.shape(each[k]))
+            each[k] = placing.put(total, found.layout.at_home.each[k])
+        return {**found.state, "each": form.unflatten(each)}
+    return state
 
 
 class Rehearsal:
@@ -100,12 +119,14 @@ class Rehearsal:
             settings.algorithm,
             settings.workers,
             params=settings.params,
+            personal=settings.personal,
             metrics=settings.metrics,
             noise=settings.noise,
             batch_axes=settings.batch_axes,
             donate=False,
             background=False,  # it gives the same numbers, and its bytes can be counted
             not_finite="undo" if settings.undoes else "report",
+            has_counters=False,  # each worker's change is compared, from the same start
         )
         self._stand_ins[original] = stand_in
         if is_local_state(state):

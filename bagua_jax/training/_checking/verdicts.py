@@ -158,7 +158,7 @@ class Judge:
         may_be_noise = loss in found.wrong or self._has_own_gradients
         quiet = self._without_noise(found)
         if quiet is None:
-            if may_be_noise and new.has_own_noise and not new.built_in:
+            if may_be_noise and new.has_own_noise:
                 return wording.expected(found, causes.OWN_NOISE)
             return self._explain(found, found)
         if loss not in found.wrong:
@@ -246,7 +246,7 @@ class Judge:
         as a confusion matrix.
         """
         logs = [k for k in alike.wrong if k in alike.matching.logs]
-        if not logs or self.new.built_in:
+        if not logs:
             return []
         alone = None
         if not self.plain.cuts:  # otherwise it would divide these rows again

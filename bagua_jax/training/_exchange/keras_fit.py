@@ -134,7 +134,9 @@ def adopt(
 
     model.train_step, model.train_function = train_step, None
     model.make_train_function = make_train_function
-    _keras_files.attach(model, "bagua_exchange", "exchanged", kept.save, kept.load)
+    _keras_files.attach(
+        model, "bagua_exchange", "exchanged", kept.save, kept.load, bool(kept.cells)
+    )
     return model
 
 

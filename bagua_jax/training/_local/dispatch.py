@@ -8,9 +8,9 @@ from typing import Any, NamedTuple, cast
 import jax
 import numpy as np
 
-from bagua_jax._internal import warning
 from bagua_jax.training._local.analysis.tracing import Ordinary
 from bagua_jax.training._local.arrays import by_name, trees
+from bagua_jax.training._local.checks import selected
 from bagua_jax.training._local.state.layout import Layout, LocalState, check_placement
 from bagua_jax.training._local.variant import Settings, Signature, Variant
 
@@ -65,6 +65,7 @@ class Variants:
 
     def for_start(self, ordinary: Ordinary, signature: Signature) -> Variant:
         """Return the variant for workers that start from one ordinary state."""
+        self._has_several_graphs = False
         for variant in self._variants:
             if not variant.differing and variant.given == ordinary:
                 return self.use(variant.for_inputs(signature))
@@ -90,7 +91,7 @@ class Variants:
         else:
             ties = old.layout.ties if old.layout.ordinary == ordinary else None
             new = Variant(self._settings, ordinary, differing, signature, ties)
-            _warn_if_unfrozen(old.layout, new.layout, differing)
+            _require_none_unfrozen(old.layout, new, differing)
         if new is not old and _exchanged(new.layout) != _exchanged(old.layout):
             raise ValueError(
                 "local_training: a changed state must keep the names, shapes and "
@@ -140,7 +141,9 @@ class Variants:
             variant = self._with_rows_of(variant, arrays)
             ordinary = variant.layout.ordinary
             if form != ordinary.form:
-                ordinary = _with_fields(variant, form, signature or variant.signature)
+                ordinary = self._with_fields(
+                    variant, form, signature or variant.signature
+                )
             return Found(_arranged({**state, "each": each}, variant), variant, ordinary)
         raise _other_arrays(state["each"], variants[0].layout.ordinary)
 
@@ -166,36 +169,42 @@ class Variants:
         last = self.last
         if id(each) in self._handed_out:
             _, variant = self._handed_out[id(each)]
-            self._has_several_graphs |= variant is not last
+            graphs = variant.given.view.graph, last.given.view.graph
+            self._has_several_graphs |= variant is not last and graphs[0] != graphs[1]
             return [variant]
         if self._has_several_graphs:
-            self._has_several_graphs = False
-            warning.warn(
+            raise ValueError(
                 "local_training: this step serves NNX objects with different settings, "
                 "such as two optimizers, and a copied or restored state does not tell "
-                "its own. It gets those of the last call. Make one local_training for "
-                "each model."
+                "its own. Make one local_training for each model. Or first call "
+                "step.init(ordinary_state, *inputs) with the right objects."
             )
         return self._variants
 
+    def _with_fields(
+        self, variant: Variant, form: trees.Form, signature: Signature
+    ) -> Ordinary:
+        """Describe a state with other static fields than a variant's.
 
-def _with_fields(variant: Variant, form: trees.Form, signature: Signature) -> Ordinary:
-    """Describe a state with other static fields than a variant's.
+        People set a field such as ``tx`` to None to pickle a state. None may also be a
+        setting, so the field is filled in only if the step fails without it.
 
-    People set a field such as ``tx`` to None to pickle a state. None may also be a
-    setting, so the field is filled in only if the step fails without it.
-    """
-    whole = variant.layout.ordinary
-    changed = whole._replace(form=form)
-    failure = form.is_stripped(whole.form) and variant.failure(changed, signature)
-    if not failure:
-        return changed
-    warning.warn(
-        "local_training: static fields of the state are None, and get their values "
-        f"from the last call, because the step needs them ({failure}). To choose them, "
-        'write state["each"] = state["each"].replace(tx=tx).'
-    )
-    return whole
+        Raises:
+            ValueError: if the step has seen several values of such a field.
+        """
+        whole = variant.layout.ordinary
+        changed = whole._replace(form=form)
+        failure = form.is_stripped(whole.form) and variant.failure(changed, signature)
+        if not failure:
+            return changed
+        seen = [x.layout.ordinary.form for x in self._variants]
+        if any(form.is_stripped(other) and other != whole.form for other in seen):
+            raise ValueError(
+                "local_training: static fields of the state are None, but the step "
+                f"needs them ({failure}), and has seen several values. Set them, as in "
+                'state["each"] = state["each"].replace(tx=tx).'
+            )
+        return whole
 
 
 def _exchanged(layout: Layout) -> list[tuple]:
@@ -203,22 +212,21 @@ def _exchanged(layout: Layout) -> list[tuple]:
     return layout.pick([(name, t.shape, t.dtype) for name, t in pairs])
 
 
-def _warn_if_unfrozen(old: Layout, new: Layout, edited: Collection[int]) -> None:
-    """Warn if the step begins to train arrays that are not exchanged."""
+def _require_none_unfrozen(
+    old: Layout, variant: Variant, edited: Collection[int]
+) -> None:
+    """Raise if the step begins to add its data to arrays that are not exchanged."""
+    new = variant.layout
     was_stacked = dict(zip(old.ordinary.form.names(), old.stacked, strict=True))
-    explained = {*edited, *new.params.indices, *itertools.chain(*new.ties.moments)}
-    names = [
-        name
-        for k, name in enumerate(new.ordinary.form.names())
-        if new.stacked[k] and not was_stacked.get(name, True) and k not in explained
+    explained = {*edited, *itertools.chain(*new.ties.moments, *new.ties.followers)}
+    names = new.ordinary.form.names()
+    unfrozen = [
+        k
+        for k in variant.advanced - explained - new.ties.counters
+        if new.ordinary.types[k].shape and trees.is_float(new.ordinary.types[k])
+        if new.workers.shape[0] > 1 and not was_stacked.get(names[k], True)
     ]
-    if names:
-        warning.warn(
-            f"local_training: from now on state{names[0]} differs between the workers, "
-            "and params= does not select it, so it is never exchanged. If you have "
-            "unfrozen it, make a new local_training that selects it, and start that "
-            "from step.average(state)."
-        )
+    selected.require_none_left_out(new.ordinary, unfrozen)
 
 
 def _best_fit(variants: list[Variant], arrays: list) -> Variant:

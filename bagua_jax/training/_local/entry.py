@@ -17,6 +17,7 @@ def local_training(
     workers: Workers,
     *,
     params: Any = None,
+    personal: Any = None,
     metrics: Literal["each", "mean"] = "each",
     noise: Literal["own", "all", "equal"] = "own",
     batch_axes: Any = None,
@@ -31,8 +32,8 @@ def local_training(
         x_i \leftarrow \mathrm{algorithm}(x_1, \dots, x_n)
 
     s_i is the state of worker i, x_i its parameters, and b_i its 1/n of the batch.
-    Masks, statistics, clipping and the optimizer are therefore local to a worker. **A
-    batch size that is built into the step must be the per-worker batch size.**
+    Masks, statistics, clipping and the optimizer are therefore local to a worker. A
+    batch size that is built into the step must be that of one worker.
 
     Adam and Lion normalize each worker's noisier gradient, and so move the model up to
     sqrt(n) times more slowly than in the plain step. Tune their learning rate again.
@@ -54,7 +55,9 @@ def local_training(
             s[1].wrt)``. A filter of NNX, such as ``nnx.Param``, selects in the whole
             state, and so also in an ``nnx.EMA``. Only a Keras model has a default: its
             trainable variables. Of a whole NNX module, the keys of dropout are left
-            out, and outer steps only average its ``nnx.BatchStat``.
+            out. Selected statistics and moving averages get no outer step.
+        personal: selects in the same way the weights that each worker trains alone,
+            such as its own head. They are not exchanged, even if ``params`` has them.
         metrics: with ``"each"``, other outputs that differ between workers are [n,
             ...], and nothing is sent. ``"mean"`` averages them in every step, and
             joins those that have the rows of the batch, such as predictions.
@@ -85,21 +88,19 @@ def local_training(
     Raises:
         TypeError: if an argument has the wrong type, or ``params`` is missing.
         ValueError: if ``background=True`` finds no address for gloo. In the first call,
-            if the algorithm needs gradients, if no input is divided, or if the step
-            does not return the state.
+            if the algorithm needs gradients, if no input is divided, if the step does
+            not return the state, or if the result would be wrong: the step has the
+            global batch size built in, trains weights that are not selected, or undoes
+            an exchange; an input may or may not belong to the batch; processes pass
+            different weights or global batches. Later, if the loop drops the new state.
         RuntimeError: in a later call, if an exchange has failed in the background, or
             if an earlier call has overwritten the state.
         FloatingPointError: see ``not_finite``.
 
     Warns:
-        UserWarning: if the step seems to use the global batch size, if a random draw is
-            equal on all workers, if the state is sharded over the workers' axis, or if
-            steps wait for the background in more than a tenth of the time. Also if
-            processes pass different weights or global batches, and if an integer
-            ``batch_axes`` divides inputs of different lengths. Also if, without
-            ``batch_axes``, an input with as many rows as the batch stays whole. Also if
-            ``params`` leaves out trained weights, selects large frozen ones, or selects
-            moving averages for an algorithm that does more than average them.
+        UserWarning: if a random draw is equal on all workers, if the state is sharded
+            over the workers' axis, if steps wait for the background in more than a
+            tenth of the time, or if ``params`` selects large frozen weights.
         RuntimeWarning: if a worker computes parameters that are not finite.
 
     Communication:
@@ -107,15 +108,15 @@ def local_training(
 
     Notes:
         The algorithm sees a complex leaf as a real one, [..., 2]. If the step accepts
-        only one worker's examples, ``metrics="mean"`` cannot join values per example;
-        it averages them, with a warning.
+        only one worker's examples, ``metrics="mean"`` cannot join values per example,
+        and refuses them.
 
         **Master weights** need no change. A leaf that equals a parameter after every
         step, except for rounding, follows the exchange, and the most precise copy is
         sent. If the step overwrites a parameter in another way, such as from one flat
-        vector, a warning tells you to select those leaves too. It also names optimizers
-        that compute the model from their own copy, and so undo an exchange wholly or in
-        part: ``cocob``, ``sam``, ``madgrad`` and ``mechanize``.
+        vector, an error tells you to select those leaves too. So it does for optimizers
+        that compute the model from their own copy, and would undo an exchange:
+        ``cocob``, ``sam``, ``madgrad`` and ``mechanize``.
 
         **A shard_map over the workers' axis** runs all its shards inside each of the n
         workers, so a shard has n times fewer examples. That changes mixup, local
@@ -123,10 +124,10 @@ def local_training(
         shards, and for experts, put the workers on a mesh axis that the step does not
         name.
 
-        **Running statistics** of the type ``nnx.BatchStat`` are averaged without the
-        outer optimizer and without compression. ``eager_diloco`` leaves them to each
-        worker. To exchange those of linen, select ``(s.params, s.batch_stats)``, and
-        pass ``optax.partition({"p": diloco(...), "s": local_sgd(...)}, ("p", "s"))``.
+        **Statistics** among ``params`` are averaged without the outer optimizer and
+        without compression: each ``nnx.BatchStat``, and all arrays that the traced step
+        shows to be running statistics, an EMA or moments. ``eager_diloco`` leaves them
+        to each worker.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -158,11 +159,14 @@ def local_training(
     meshes.require_own_devices(workers, "local_training")
     if not callable(params) and not (is_keras and params is None):
         raise _wrong_type("params", "a function such as lambda s: s.params", params)
+    if not callable(personal) and personal is not None:
+        raise _wrong_type("personal", "a function such as lambda s: s.head", personal)
     return (keras_fit.LocalFit if is_keras else LocalStep)(
         train_step,
         algorithm,
         workers,
         params=params,
+        personal=personal,
         metrics=metrics,
         noise=noise,
         batch_axes=batch_axes,

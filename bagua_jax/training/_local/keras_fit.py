@@ -50,7 +50,9 @@ class LocalFit(LocalStep):
             options["params"] = lambda state: state[0]
         if options["batch_axes"] is None:
             options["batch_axes"] = 0
-        super().__init__(model.train_step, algorithm, workers, **options)
+        super().__init__(
+            model.train_step, algorithm, workers, **options, has_counters=False
+        )
         self._model = model
         self._state: LocalState | None = None
         self._restored: Any = None  # a state, or its leaves, until the next step
@@ -73,11 +75,17 @@ class LocalFit(LocalStep):
 
     @property
     def state(self) -> LocalState | None:
-        """The workers' state after the first step; set it to resume a run."""
+        """The workers' state after the first step; set it to resume a run.
+
+        After ``None``, all workers start again from the model's variables.
+        """
         return self._state if self._restored is None else self._restored
 
     @state.setter
-    def state(self, state: LocalState) -> None:
+    def state(self, state: LocalState | None) -> None:
+        if state is None:
+            self._sync()
+            self._state = None
         self._restored, self._shown = state, None
 
     def _install(self, force: bool = False) -> None:
@@ -116,11 +124,12 @@ class LocalFit(LocalStep):
     def _take(self, variables: Any, batch: Any) -> LocalState:
         """Return the workers' state, with the changes that Keras has made."""
         own = self._scale_sums(variables, 1 / self.workers.shape[0])
-        state, restored, self._restored = self._state, self._restored, None
-        if state is None or restored is not None:
-            fresh = self.init(own, batch)
-            if restored is None or (state := self._resume(restored, fresh)) is None:
-                return fresh
+        state = self._state
+        if self._restored is not None:
+            state = self._resume(self._restored, self.init(own, batch))
+            self._restored = None
+        elif state is None:
+            return self.init(own, batch)
         if self._shown is None:  # Keras has only reset its metrics for the epoch
             return self.replace(state, lambda old: (*old[:3], own[3]))
         is_same = _checksums(variables) == self._shown
@@ -131,18 +140,19 @@ class LocalFit(LocalStep):
 
         return self.replace(state, change)
 
-    def _resume(self, restored: Any, like: LocalState) -> LocalState | None:
-        """Convert a restored state, or its leaves; ``None`` if it does not fit."""
+    def _resume(self, restored: Any, like: LocalState) -> LocalState:
+        """Convert a restored state, or its leaves."""
         try:
             leaves = jax.tree.leaves(restored)
             return self.resize(jax.tree.structure(like).unflatten(leaves), like)
-        except ValueError:
-            warning.warn(
+        except ValueError as error:
+            raise ValueError(
                 "local_training: the restored state of the workers belongs to another "
-                "optimizer or algorithm, or is in shards, which need Keras 3.11.3. All "
-                "workers start from the model's variables."
-            )
-            return None
+                "optimizer or algorithm, or is in shards, which need Keras 3.11.3. To "
+                "resume, use those that saved it. To start all workers from the "
+                "model's variables instead, set step.state = None; step is the result "
+                "of local_training."
+            ) from error
 
     def _sync(self) -> None:
         """Set the model's variables, as its ``state_sync`` does."""

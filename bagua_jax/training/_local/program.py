@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import debugging, mesh_axes, precision, warning
+from bagua_jax._internal import debugging, mesh_axes, precision
 from bagua_jax._internal.workarounds import fusion
 from bagua_jax.training._local import not_finite
 from bagua_jax.training._local.analysis import marks
@@ -56,7 +56,7 @@ class Program:
             if whole is not None and len(whole.out_avals) == len(types):
                 types = whole.out_avals
             else:
-                _warn_if_rows(types[size:], found.outputs[size:], inputs)
+                _require_no_rows(types[size:], found.outputs[size:], inputs)
             self._shapes = [x.shape for x in types[size:]]
         home = None if layout.home is layout.workers.mesh else layout.home
         self.jitted = self._jit(donate, home, exchanges=True)
@@ -197,17 +197,18 @@ def _differs(found: Sequence[int]) -> list[bool]:
     return [bool(mark & marks.DIFFERS) for mark in found]
 
 
-def _warn_if_rows(types: Sequence[Any], found: Sequence[int], inputs: list[Input]):
-    """Warn about outputs that will be averaged, although they may be a batch's rows."""
+def _require_no_rows(types: Sequence[Any], found: Sequence[int], inputs: list[Input]):
+    """Refuse outputs that would be averaged, although they may be a batch's rows."""
     divided = [x for x in inputs if x.own.shape != x.whole.shape]
     rows = {x.own.shape[x.cut[0]] for x in divided if x.cut}
     for x, differs in zip(types, _differs(found), strict=True):
         if differs and rows & set(x.shape):
-            warning.warn(
-                f'local_training: metrics="mean" averages an output of shape {x.shape} '
-                "over the workers, although it may have an entry for each row. That "
-                "cannot be checked, because the step accepts only one worker's rows. "
-                'To keep all entries, pass metrics="each".'
+            raise ValueError(
+                'local_training: metrics="mean" would average an output of shape '
+                f"{x.shape} over the workers, although it may have an entry for each "
+                "row. That cannot be checked, because the step accepts only one "
+                'worker\'s rows. Pass metrics="each", or let the step read the batch '
+                "size from the batch's shape."
             )
 
 

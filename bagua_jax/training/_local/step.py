@@ -11,13 +11,13 @@ import jax
 import optax
 
 from bagua_jax._internal import checks, debugging, warning
-from bagua_jax.training._local import not_finite
+from bagua_jax.training._local import not_finite, trained
 from bagua_jax.training._local.analysis import batches, tracing
 from bagua_jax.training._local.arrays import objects, placing, trees
 from bagua_jax.training._local.background import host
 from bagua_jax.training._local.background.runner import Runner
 from bagua_jax.training._local.background.waiting import Exchanges
-from bagua_jax.training._local.checks import equal_arrays, forks
+from bagua_jax.training._local.checks import dropped, equal_arrays, forks, probes
 from bagua_jax.training._local.dispatch import Found, Variants
 from bagua_jax.training._local.not_finite import Watch
 from bagua_jax.training._local.program import Program
@@ -73,13 +73,16 @@ class LocalStep:
         workers: Workers,
         *,
         params: Any,
+        personal: Any,
         metrics: str,
         noise: str,
         batch_axes: Any,
         donate: bool,
         background: bool,
         not_finite: str,
+        has_counters: bool = True,
     ):
+        """Without ``has_counters``, the caller adds up the counters of rows itself."""
         self.workers = workers
         self.draws: dict[str, set[str]] = {"own": set(), "equal": set()}
         self._donate = donate
@@ -93,6 +96,7 @@ class LocalStep:
             algorithm=algorithm,
             workers=workers,
             params=params,
+            personal=personal,
             metrics=metrics,
             noise=noise if workers.shape[0] > 1 else "equal",
             batch_axes=batch_axes,
@@ -101,13 +105,15 @@ class LocalStep:
             host=self._host,
             exchanges=self._exchanges,
             draws=self.draws,
+            checks=trained.Checks(algorithm, workers),
+            counters={} if has_counters else None,
         )
         self._variants = Variants(self._settings)
         self._started: Arrays | None = None  # weak references to the result of `init`
         self._last_call = LastCall()
         self._calls = 0
         self._edited: list[int] = []  # calls in a row after which weights were edited
-        self._restarts = 0  # consecutive calls with an ordinary state
+        self._restarts = dropped.Restarts()
         self._last_others: list[weakref.ref] | None = None  # of the last call
 
     @_with_transfers
@@ -131,6 +137,11 @@ class LocalStep:
                 "local_training: init needs the trainer's ordinary state, got the "
                 "state of all workers. Pass step.average(state)."
             )
+        self._restarts.clear()
+        return self._init(state, inputs, named)
+
+    @_with_transfers
+    def _init(self, state: Any, inputs: tuple, named: dict) -> LocalState:
         started = self._start(state, inputs, named)
         layout = self._layout
         arrays = layout.arrays(started)
@@ -148,20 +159,29 @@ class LocalStep:
             the old one, or that after this step.
 
         Raises:
+            ValueError: if the results of three calls with this ordinary state were
+                dropped. To repeat one step, pass it the result of :meth:`init`.
             RuntimeError: if an earlier call has overwritten the state.
         """
         if notify := listener.get():
             notify(self, state, inputs, named)
-        self._restarts = 0 if is_local_state(state) else self._restarts + 1
-        if self._restarts == 3:
-            warning.warn(
-                "local_training: the step gets an ordinary state in every call, so the "
-                "workers always start again. Pass on the state that it returns, also "
-                "for NNX objects: state, loss = step(state, batch)."
-            )
-        if not is_local_state(state):
-            self._require_no_other_result(state)
-            state = self.init(state, *inputs, **named)
+        if is_local_state(state):
+            self._restarts.clear()
+            return self._call(state, inputs, named)
+        self._require_no_other_result(state)
+        started = self._init(state, inputs, named)
+        if notify:  # `compare` repeats a call on purpose
+            return self._call(started, inputs, named)
+        arrays, ordinary = tracing.describe(state)
+        has_objects = ordinary.view.graph is not None
+        self._restarts.require_few(self._layout.pick(arrays), has_objects)
+        result = self._call(started, inputs, named)
+        parts = jax.tree.leaves(result, is_leaf=is_local_state)
+        new = self._layout.arrays(next(filter(is_local_state, parts)))
+        self._restarts.note(self._layout.pick(new.each)[0])
+        return result
+
+    def _call(self, state: LocalState, inputs: tuple, named: dict) -> Any:
         flat = FlatState(state)
         flat.require_unused()
         if not self._donate:
@@ -183,13 +203,13 @@ class LocalStep:
         runner = variant.runners.get(layout)
         mesh = self.workers.mesh
         others = []
+        if self._calls == 0:
+            self._note_batch(program, inputs, named)
+        self._equal.compare()
+        self._calls += 1
         if loaded := self._loaded_since_init(layout, flat.state):
             arrays = editing.after_loading(layout, layout.put(arrays), loaded)
             arrays = layout.put(arrays, layout.at_home)
-        if self._calls == 0:
-            self._note_batch(program, inputs, named)
-        self._calls += 1
-        self._equal.compare()
 
         def finish(arrays):
             new = self._variants.hand_out(layout.as_state(arrays), variant)
@@ -255,9 +275,9 @@ class LocalStep:
     def average(self, state: LocalState) -> Any:
         """Return the workers' mean as an ordinary state, in the trainer's shardings.
 
-        Integers are rounded, and keys are those of the first worker. NNX objects are
-        new ones. The workers' state does not change. Before the first step, an ordinary
-        state is returned as it is.
+        Integers are rounded, and keys are those of the first worker. A counter of rows
+        or tokens is the workers' total. NNX objects are new ones. The workers' state
+        does not change. Before the first step, an ordinary state is returned as it is.
 
         Raises:
             FloatingPointError: with ``not_finite="report"``, if the mean parameters are
@@ -269,6 +289,7 @@ class LocalStep:
         if self._last_others is None and not is_local_state(state):
             return state
         _require_local_state("average", state)
+        self._restarts.clear()
         self._watch.report(wait=True)
         require_unused("average", state)
         found = self._variants.find(state)
@@ -319,6 +340,7 @@ class LocalStep:
                 "new_state."
             )
         require_unused("replace", state)
+        self._restarts.clear()
         found = self._variants.find(state)
         old = found.layout.unwrap(found.state)
         edit = editing.run(found.layout, found.ordinary, old.each, change)
@@ -368,12 +390,13 @@ class LocalStep:
         such as the outer momentum and the place in the round, is converted as by
         :func:`bagua_jax.resize`. A state of as many workers as now stays as it is.
 
+        A replay buffer or an environment has no mean. If the workers differ in a buffer
+        or in an array of integers, each new worker takes all arrays next to the model
+        and its moments from one old worker.
+
         Args:
             saved: the state of the old workers.
             like: a state of the present workers from :meth:`init` or :meth:`abstract`.
-
-        Warns:
-            UserWarning: if it averages a buffer or an array of integers.
 
         Communication:
             Each process reads the whole state, and every process must call it.
@@ -382,6 +405,7 @@ class LocalStep:
         _require_local_state("resize", like)
         self._exchanges.finish()  # see `background.gate`
         require_unused("resize", saved)
+        self._restarts.clear()
         found = self._variants.find(saved)
         saved = found.state
         layout = found.variant.layout
@@ -411,6 +435,15 @@ class LocalStep:
             return self.abstract()
         self._exchanges.finish()  # see `background.gate`
         layout = variant.layout
+        n = self.workers.shape[0]
+        if uneven := {
+            k
+            for k in layout.ties.counters
+            if not layout.stacked[k] and not trees.is_float(layout.ordinary.types[k])
+            if (placing.fetch(arrays[k]) % n).any()  # so the workers' shares differ
+        }:
+            variant = self._variants.after(variant, layout.ordinary, uneven, signature)
+            layout = variant.layout
         return self._variants.hand_out(layout.wrap(layout.start(arrays)), variant)
 
     def _prepare(
@@ -479,20 +512,28 @@ class LocalStep:
         if jax.process_count() == 1:
             return
         names = layout.ordinary.form.names()
-        copied = layout.params.indices if layout.exchange.keeps_model else ()
-        weights = {
-            f"state{names[k]}": x
-            for k, x in arrays.items()
-            if k in copied
-            or (not layout.stacked[k] and trees.is_float(layout.types.each[k]))
-        }
-        self._equal.note(equal_arrays.WEIGHTS, weights)
+        params = layout.params.structure.unflatten(layout.pick(layout.ordinary.types))
+        algorithm, workers = self._settings.algorithm, self.workers
+
+        @functools.cache
+        def unless_they_meet() -> str:
+            is_gossip = probes.models_meet(algorithm, params, workers)
+            return "" if is_gossip else equal_arrays.WEIGHTS
+
+        def named(indices) -> dict[str, Any]:
+            return {f"state{names[k]}": arrays[k] for k in indices if k in arrays}
+
+        floats = [k for k, t in enumerate(layout.types.each) if trees.is_float(t)]
+        stored_once = [k for k in floats if not layout.stacked[k]]
+        self._equal.note(named(stored_once), lambda: equal_arrays.WEIGHTS)
+        if layout.exchange.keeps_model:
+            self._equal.note(named(layout.params.indices), unless_they_meet)
 
     def _note_batch(self, program: Program, inputs: tuple, named: dict) -> None:
         arrays, signature = split_inputs(inputs, named)
         rows = zip(signature.form.names(), arrays, program.inputs, strict=True)
         divided = {batches.readable(name): x for name, x, given in rows if given.cut}
-        self._equal.note(equal_arrays.BATCHES, divided)
+        self._equal.note(divided, lambda: equal_arrays.BATCHES)
 
     def _warn_if_always_edited(self) -> None:
         if self._calls in self._edited or len(self._edited) == _FREQUENT:

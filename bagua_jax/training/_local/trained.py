@@ -1,22 +1,21 @@
-"""Compare the arrays that a step trains with those that ``params=`` selects.
-
-Each array is named in one warning at most, however often the step is traced.
-"""
+"""Compare the arrays that a step trains with those that ``params=`` selects."""
 
 import dataclasses
-from collections.abc import Callable, Collection, Sequence
+import itertools
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
 import optax
 
-from bagua_jax._internal import warning
-from bagua_jax._internal.complex_pairs import is_complex
+from bagua_jax._internal import running_statistics
+from bagua_jax._internal.selecting import Selection
 from bagua_jax.training._local.analysis import averages, sources, uses
+from bagua_jax.training._local.analysis.ties import Ties
 from bagua_jax.training._local.analysis.tracing import Ordinary
 from bagua_jax.training._local.arrays import trees
-from bagua_jax.training._local.checks import selected
-from bagua_jax.training._local.state import selection
+from bagua_jax.training._local.checks import algorithm_checks, probes, selected
 from bagua_jax.training._local.state.layout import Layout
+from bagua_jax.training.workers import Workers
 
 _SPARE_BYTES = 2**14  # a model may have a few arrays that nothing reads
 
@@ -35,84 +34,119 @@ class Reading(NamedTuple):
         used = uses.find(jaxpr, count, weights)
         return cls(used, made_of, sources.without_data(made_of))
 
+    @property
+    def trained(self) -> frozenset[int]:
+        """The arrays to which the step adds a gradient."""
+        return self.used.trained - self.frozen
+
+    @property
+    def advanced(self) -> set[int]:
+        """The arrays to which it adds anything that depends on the data."""
+        kept = {k for k, x in enumerate(self.made_of) if x.kept >> k & 1}
+        return kept - self.frozen - self.used.buffers
+
+
+def other_turns(
+    form: trees.Form, read: Callable[[trees.Form], Reading]
+) -> Iterator[Reading]:
+    """Read the step with the other value of each flag among its inputs.
+
+    Args:
+        form: the ``(args, kwargs)`` of a call, without their arrays.
+        read: traces and reads the step for another form.
+    """
+    for k, constant in enumerate(form.constants):
+        if constant and constant[1] is bool:
+            flipped = *form.constants[:k], (not constant[0], bool)
+            try:
+                yield read(form._replace(constants=flipped + form.constants[k + 1 :]))
+            except Exception:  # then the step is never called in that way
+                continue
+
 
 @dataclasses.dataclass
 class Checks:
-    """The warnings, and the names of the arrays that each one has judged already."""
+    """Judges the selected arrays, for all traces of one step."""
 
-    unexchanged: set[str] = dataclasses.field(default_factory=set)
-    exchanged: set[str] = dataclasses.field(default_factory=set)
-    averages: set[str] = dataclasses.field(default_factory=set)
+    algorithm: optax.GradientTransformation
+    workers: Workers
+    _judged: set[str] = dataclasses.field(default_factory=set)  # as frozen or not
+    _probed: dict[tuple, set[int] | None] = dataclasses.field(default_factory=dict)
 
-    def warn_of_unexchanged(
+    def only_averaged(
         self,
         ordinary: Ordinary,
-        reading: Reading,
-        unselected: set[int],
-        is_quiet: bool,
-    ) -> None:
-        """Warn if the step trains some of the ``unselected`` arrays of a worker."""
-        trained = (reading.used.trained - reading.frozen) & unselected
-        real = [k for k in sorted(trained) if not is_complex(ordinary.types[k])]
+        params: Selection,
+        tied: Ties,
+        readings: list[Reading],
+    ) -> frozenset[int]:
+        """Return the statistics among the parameters that would get an outer step."""
+        copies = dict(zip(params.indices, tied.copies, strict=True))
+        found = frozenset(
+            k
+            for used, made_of, frozen in readings
+            for k in averages.find(made_of, ordinary.types, copies, used, frozen)
+        )
+        stepped = self._stepped(ordinary, params, frozenset()) if found else None
+        return found if stepped is None else found & stepped
+
+    def require_no_outer_step(self, layout: Layout, reading: Reading) -> None:
+        """Raise if an array that seems to be no weight still gets an outer step."""
+        ordinary, params, known = layout.ordinary, layout.params, layout.ties.averaged
         names = ordinary.form.names()
-        new = [names[k] for k in _note_new(real, names, self.unexchanged)]
-        if new and not is_quiet:
-            warning.warn(
-                f"local_training: the step trains {trees.listed(new)}, which params= "
-                "does not select. Such an array is never exchanged, so each worker "
-                "trains its own. Unless that is intended, select all trained networks, "
-                "as in params=lambda s: (s.actor, s.critic)."
-            )
+        tree = params.structure.unflatten(layout.pick(ordinary.types))
+        typed = {*itertools.compress(params.indices, running_statistics.flags(tree))}
+        unproved = averages.overwritten(reading.made_of, params.indices)
+        unproved |= {k for k in params.indices if "batch_stats" in names[k]}
+        unproved -= reading.frozen | reading.trained | known | typed
+        if not known and not unproved:
+            return
+        stepped = self._stepped(ordinary, params, known)
+        if stepped is None:
+            stepped = {*itertools.compress(params.indices, layout.exchange.copies)}
+            if algorithm_checks.is_ours(self.algorithm, layout.exchange.structure):
+                stepped -= known
+        if found := sorted(stepped & (known | unproved)):
+            raise selected.outer_step_refusal(ordinary, found)
 
     def warn_of_frozen(
-        self,
-        layout: Layout,
-        reading: Reading,
-        form: trees.Form,
-        trace: Callable[[trees.Form], Any],
+        self, layout: Layout, readings: list[Reading], form: trees.Form
     ) -> None:
         """Warn of parameters that the first step with their names does not train.
 
         Args:
             layout: the layout.
-            reading: of that step.
+            readings: of that step, and then with the other values of its flags.
             form: its ``(args, kwargs)``, without their arrays.
-            trace: returns the step's jaxpr for another form.
         """
         ordinary = layout.ordinary
         params = layout.params.indices
-        new = _note_new(params, ordinary.form.names(), self.exchanged)
-        frozen = reading.frozen & {*new}
-        if not frozen or layout.workers.shape[0] == 1:
+        names = ordinary.form.names()
+        frozen = {k for k in params if names[k] not in self._judged}
+        self._judged.update(layout.pick(names))
+        frozen.intersection_update(*(reading.frozen for reading in readings))
+        # A string may let networks take turns, too, but its values are not known.
+        has_settings = any(x and x[1] is not bool for x in form.constants)
+        if not frozen or has_settings or layout.workers.shape[0] == 1:
             return
-        spare = frozen - sources.read_by_others(reading.made_of, reading.frozen)
+        first = readings[0]
+        spare = frozen - sources.read_by_others(first.made_of, first.frozen)
         types = [ordinary.types[k] for k in spare]
         if sum(t.size * t.dtype.itemsize for t in types) < _SPARE_BYTES:
             frozen -= spare
+        selected.warn_of_frozen(ordinary, params, frozen)
 
-        def frozen_with(form):
-            try:
-                jaxpr = trace(form)
-            except Exception:  # then the step is never called in that way
-                return frozen
-            return sources.without_data(sources.find(jaxpr, len(ordinary.types)))
-
-        selected.warn_of_frozen(ordinary, params, frozen, form, frozen_with)
-
-    def warn_of_averages(
-        self, layout: Layout, reading: Reading, algorithm: optax.GradientTransformation
-    ) -> None:
-        """Warn of moving averages among the parameters that get an outer step."""
-        used, made_of, frozen = reading
-        ordinary = layout.ordinary
-        copies = dict(zip(layout.params.indices, layout.ties.copies, strict=True))
-        found = averages.find(made_of, ordinary.types, copies, used, frozen)
-        if new := _note_new(found, ordinary.form.names(), self.averages):
-            selection.warn_of_outer_steps(layout, algorithm, new)
-
-
-def _note_new(indices: Sequence[int], names: list[str], seen: set[str]) -> list[int]:
-    """Return the arrays whose names were not seen yet, and add these names."""
-    new = [k for k in indices if names[k] not in seen]
-    seen.update(names[k] for k in new)
-    return new
+    def _stepped(
+        self, ordinary: Ordinary, params: Selection, averaged: frozenset[int]
+    ) -> set[int] | None:
+        """Return the arrays that get an outer step if these count as statistics."""
+        types = params.structure.unflatten(ordinary.types[k] for k in params.indices)
+        names = ordinary.form.names()
+        key = tuple((k, names[k]) for k in params.indices), averaged
+        if key not in self._probed:
+            marks = [k in averaged for k in params.indices]
+            with running_statistics.including(types, marks):
+                flags = probes.outer_steps(self.algorithm, types, self.workers)
+            found = flags and itertools.compress(params.indices, flags)
+            self._probed[key] = None if found is None else set(found)
+        return self._probed[key]

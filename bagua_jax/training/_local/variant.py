@@ -10,14 +10,22 @@ from typing import Any, NamedTuple
 import optax
 
 from bagua_jax._internal import warning
-from bagua_jax._internal.complex_pairs import is_complex
+from bagua_jax._internal.selecting import Selection
 from bagua_jax._storage import accepting_zeros
 from bagua_jax.training._local import trained
-from bagua_jax.training._local.analysis import batches, marks, ties, tracing
+from bagua_jax.training._local.analysis import (
+    batches,
+    calling,
+    counters,
+    marks,
+    ties,
+    tracing,
+)
 from bagua_jax.training._local.arrays import trees
 from bagua_jax.training._local.background.runner import Runner
 from bagua_jax.training._local.background.waiting import Exchanges
-from bagua_jax.training._local.checks import batch_size, shard_rows
+from bagua_jax.training._local.checks import batch_size, selected, shard_rows
+from bagua_jax.training._local.checks import inputs as input_checks
 from bagua_jax.training._local.program import Program
 from bagua_jax.training._local.state import selection
 from bagua_jax.training._local.state.layout import Layout, LocalState
@@ -25,7 +33,7 @@ from bagua_jax.training.workers import Workers
 
 _MANY_PROGRAMS = 8  # for the same arrays; a few flags explain fewer
 _CURE_OF_STATE = (
-    "This state is of version 0.5, or of background=False. To convert it, start the "
+    "This state has a row for each device. To convert it, start the "
     "algorithm again from the workers' mean: state = step.average(state)."
 )
 _CURE_OF_LAYOUT = (
@@ -43,6 +51,7 @@ class Settings:
     algorithm: optax.GradientTransformation
     workers: Workers
     params: Any
+    personal: Any
     metrics: str
     noise: str
     batch_axes: Any
@@ -51,11 +60,11 @@ class Settings:
     host: Any  # the mesh of the background, or None
     exchanges: Exchanges
     draws: dict[str, set[str]]
-    doubts: list[str] = dataclasses.field(default_factory=list)  # about batch_axes
-    built_in: list[str] = dataclasses.field(default_factory=list)  # see `batch_size`
+    checks: trained.Checks
+    # For the name of each array, whether it is a counter; None if none are looked for.
+    counters: dict[str, bool] | None
     # Names of arrays, from all traces so far; see `uses`.
     buffers: set[str] = dataclasses.field(default_factory=set)
-    checks: trained.Checks = dataclasses.field(default_factory=trained.Checks)
 
 
 class Signature(NamedTuple):
@@ -79,11 +88,14 @@ class Variant:
         differing: its arrays that differ between workers, whatever the step does.
         signature: the inputs that have fixed the layout.
         layout: of the workers' state.
+        personal: the arrays that the argument ``personal`` selects.
+        advanced: the others that the step may train, even without ``jax.grad``.
         runners: for a layout whose exchanges are programs of their own, its runner.
         programs: by their inputs; see :meth:`for_inputs`.
     """
 
     layout: Layout
+    advanced: set[int]
 
     def __init__(
         self,
@@ -97,6 +109,7 @@ class Variant:
         self.given = given
         self.differing = differing
         self.signature = signature
+        self.personal = selection.personal(settings.personal, given)
         self.runners: dict[Layout, Runner] = {}
         self._settings = settings
         self._other_layout: Layout | None = None  # see `layout_of`
@@ -164,30 +177,48 @@ class Variant:
         given = layout.ordinary if layout else self.given
         inputs = batches.divide(types, form, settings.batch_axes, settings.workers)
         args, _ = form.unflatten(types)
-        params = (
-            layout.params if layout else selection.find(settings.params, given, args)
-        )
+        params = layout.params if layout else self._find_params(given, args)
         traced, ordinary = tracing.trace_own_rows(step, given, form, inputs)
+        whole = tracing.with_all_rows(step, ordinary, form, types)
         names = ordinary.form.names()
-        tied = ties.find(traced.jaxpr, ordinary.types, params.indices, names)
+        tied, undone = ties.find(traced.jaxpr, ordinary.types, params.indices)
         if earlier_ties:
             tied = ties.of_both(earlier_ties, tied, params.indices)
+        weights = {*itertools.chain(params.indices, *tied.copies)}
+
+        def read(form: trees.Form) -> trained.Reading:
+            other, _ = tracing.trace_own_rows(step, ordinary, form, inputs)
+            return trained.Reading.of(other.jaxpr, len(names), weights)
+
+        reading = trained.Reading.of(traced.jaxpr, len(names), weights)
+        readings = [reading]
+        if not reading.frozen.isdisjoint(params.indices):  # they may take turns
+            readings += trained.other_turns(form, read)
+        averaged = settings.checks.only_averaged(ordinary, params, tied, readings)
+        has_gradient = _indices([x.has_gradient for x in reading.made_of])
+        asked = {*range(len(names))} - weights - has_gradient
+        tied = tied._replace(
+            averaged=tied.averaged | averaged,
+            counters=self._counters(
+                names,
+                lambda: counters.find(traced.jaxpr, asked, len(names), inputs, whole),
+            ),
+        )
         differing = _indices(layout.stacked) if layout else self.differing
         known = {*itertools.chain(params.indices, differing, *tied.copies)}
         differs = [k in known for k in range(len(names))]
         flow = marks.Flow(settings.noise)
         found = tracing.follow(flow, traced.jaxpr, differs, inputs)
         stacked = [bool(mark & marks.DIFFERS) for mark in found.inputs[: len(differs)]]
-        # `dispatch` warns of an array that an edit of the state has unfrozen.
-        is_edited = bool(self.differing) and layout is None
-        weights = {*itertools.chain(params.indices, *tied.copies)}
-        reading = trained.Reading.of(traced.jaxpr, len(names), weights)
         settings.buffers.update(names[k] for k in reading.used.buffers - weights)
-        unselected = _indices(stacked) - weights
-        is_quiet = is_edited or settings.workers.shape[0] == 1
-        settings.checks.warn_of_unexchanged(ordinary, reading, unselected, is_quiet)
+        unselected = _indices(stacked) - weights - self.personal
+        if settings.workers.shape[0] > 1:
+            self._require_own_rows(traced.jaxpr, ordinary, form, inputs, whole)
+            selected.require_lasting(ordinary, undone)
+            selected.require_none_left_out(ordinary, reading.trained & unselected)
         has_new_types = ordinary.types != given.types
         if layout is None:
+            self.advanced = reading.advanced & unselected
             shared = settings.algorithm, settings.workers, settings.host
             # In the background the algorithm's state is not on the devices.
             with accepting_zeros() if settings.host else contextlib.nullcontext():
@@ -197,21 +228,9 @@ class Variant:
             successor = Variant(settings, ordinary, known, signature, tied)
             self._successors[signature] = successor
             return
-        doubt = batches.doubt(settings.batch_axes, inputs, form)
-        if doubt and settings.workers.shape[0] > 1 and not settings.doubts:
-            settings.doubts.append(doubt)
-            warning.warn(doubt)
-
-        def with_other_flags(form):
-            return tracing.trace_own_rows(step, ordinary, form, inputs)[0].jaxpr
-
-        settings.checks.warn_of_frozen(self.layout, reading, form, with_other_flags)
-        settings.checks.warn_of_averages(self.layout, reading, settings.algorithm)
+        settings.checks.require_no_outer_step(self.layout, reading)
+        settings.checks.warn_of_frozen(self.layout, readings, form)
         self._report_draws(found.draws)
-        whole = tracing.with_all_rows(step, ordinary, form, types)
-        built_in = batch_size.warn_if_built_in(traced.jaxpr, inputs, whole)
-        settings.built_in.extend(built_in)
-        shard_rows.check(traced.jaxpr, ordinary.types, settings.workers, whole)
         self.programs[signature] = Program(
             self.layout,
             traced,
@@ -222,6 +241,44 @@ class Variant:
             donate=settings.donate,
             undoes=settings.undoes,
         )
+
+    def _find_params(self, ordinary: tracing.Ordinary, args: tuple) -> Selection:
+        params = selection.find(self._settings.params, ordinary, args)
+        return selection.without(params, self.personal)
+
+    def _counters(
+        self, names: list[str], find: Callable[[], set[int]]
+    ) -> frozenset[int]:
+        """Return the counters. For each array, the first trace decides."""
+        known = self._settings.counters
+        if known is None:
+            return frozenset()
+        if not known.keys() >= {*names}:
+            found = find()
+            known |= {name: k in found for k, name in enumerate(names)} | known
+        return frozenset(k for k, name in enumerate(names) if known[name])
+
+    def _require_own_rows(
+        self,
+        jaxpr: Any,
+        ordinary: tracing.Ordinary,
+        form: trees.Form,
+        inputs: list[batches.Input],
+        whole: Callable[[], Any],
+    ) -> None:
+        """Refuse a step that is wrong for a part of the batch."""
+        settings = self._settings
+        workers = settings.workers
+
+        def accepts(inputs: list[batches.Input]) -> bool:
+            types = [x.own for x in inputs]
+            return calling.succeeds(
+                lambda: tracing.trace(settings.train_step, ordinary, form, types)
+            )
+
+        input_checks.require_settled(settings.batch_axes, inputs, form, jaxpr, accepts)
+        batch_size.require_none_built_in(jaxpr, inputs, workers.shape[0], whole)
+        shard_rows.check(jaxpr, ordinary.types, workers, whole)
 
     def _adopt(self, layout: Layout) -> None:
         """Take a layout, or its smaller form on the host, and warn of its faults."""
@@ -237,8 +294,6 @@ class Variant:
         layout.exchange.warn_if_repeated()
         names = layout.ordinary.form.names()
         self._warn_if_accumulating(names)
-        _warn_if_complex_is_left(layout, names)
-        selection.warn_of_statistics(layout)
 
     def _warn_if_accumulating(self, names: list[str]) -> None:
         """Warn if the state has the counter of micro-batches of a known wrapper."""
@@ -276,18 +331,6 @@ def _warn_if_host_repeats(layout: Layout, cure: str) -> None:
         warning.warn(
             "local_training: the host keeps the algorithm's state for each of a node's "
             f"{layout.workers.shape[1]} devices, and not once. {cure}"
-        )
-
-
-def _warn_if_complex_is_left(layout: Layout, names: list[str]) -> None:
-    """Warn if the workers train complex arrays, and exchange only real ones."""
-    types = layout.ordinary.types
-    own = [k for k, t in enumerate(types) if layout.stacked[k] and is_complex(t)]
-    if own and not set(own) & set(layout.params.indices):
-        warning.warn(
-            f"local_training: the complex array state{names[own[0]]} differs between "
-            "the workers, and params= selects only real arrays, so it is never "
-            "exchanged. If it is a weight, select it too."
         )
 
 

@@ -186,10 +186,12 @@ def test_a_state_that_was_pickled_without_its_optimizer_trains_on():
     step = wrap(apply_gradients, 2, params=lambda s: s.params, donate=False)
     state = run(step, train_state(optax.sgd(0.1)), 3)
     copy = pickle.loads(pickle.dumps(state | {"each": state["each"].replace(tx=None)}))
-    with pytest.warns(UserWarning, match="static fields of the state are None"):
-        assert step.average(copy).tx is state["each"].tx
-        for each in copy, step.replace(copy, lambda s: s), step.resize(copy, state):
-            assert distance(run(step, each, 2), run(step, state, 2)) == 0
+    assert step.average(copy).tx is state["each"].tx
+    for each in copy, step.replace(copy, lambda s: s), step.resize(copy, state):
+        assert distance(run(step, each, 2), run(step, state, 2)) == 0
+    step.init(train_state(optax.sgd(0.5)), ROWS)
+    with pytest.raises(ValueError, match="fields of the state are None.*several"):
+        step(copy, ROWS)
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
@@ -277,8 +279,11 @@ def test_nnx_objects_keep_their_own_settings():
     assert moved(stopped, step(stopped, x)[0], nnx.Param) == 0
     after, dropped = step(training, x)
     assert dropped.all() and moved(training, after, nnx.Param) > 0
-    with pytest.warns(UserWarning, match="NNX objects with different settings"):
-        step(jax.device_get(after), x)
+    for _ in range(2):
+        with pytest.raises(ValueError, match="NNX objects with different settings"):
+            step(jax.device_get(after), x)
+    step.init(first, x)
+    assert step(jax.device_get(after), x)[1].all()
 
 
 def test_equinox_inference_mode_is_followed():
@@ -411,18 +416,14 @@ def test_a_loop_of_workers_refuses_a_used_state_too():
 # --- inputs ---
 
 
-def test_doubtful_batch_axes_warn():
+def test_doubtful_batch_axes_are_refused():
     def train_step(state, table, t):
         return state, table[t]
 
     first, table, t = {"params": jnp.ones(2)}, np.arange(100.0), np.array([9, 99])
-    with pytest.warns(
-        UserWarning, match=r"inputs\[0\] has 100, inputs\[1\] has 2"
-    ) as w:
-        step = wrap(train_step, 2)
-        run(step, run(step, first, 2, table, t), 1, table, t.repeat(2))
-    assert len(w) == 1
-    with pytest.warns(UserWarning, match=r"divides no input.*\(t\)"):
+    with pytest.raises(ValueError, match=r"inputs\[0\] has 100, inputs\[1\] has 2"):
+        wrap(train_step, 2)(first, table, t)
+    with pytest.raises(ValueError, match=r"divides no input.*\(t\)"):
         wrap(train_step, 2, batch_axes=(None,))(first, table, t=t)
     found = wrap(train_step, 2, batch_axes=(None, 0))(first, table, t)[1]
     assert found.tolist() == [[9], [99]]
@@ -439,7 +440,7 @@ def test_names_in_a_batch_warn_that_each_is_compiled():
 # --- frozen layers ---
 
 
-def test_a_layer_that_is_unfrozen_and_not_exchanged_is_named():
+def test_a_layer_that_is_unfrozen_and_not_exchanged_is_refused():
     def train(state, x):
         return state | {k: state[k] + x.mean() for k in state["trained"].split()}, ()
 
@@ -452,7 +453,7 @@ def test_a_layer_that_is_unfrozen_and_not_exchanged_is_named():
     )
     first = {"base": jnp.zeros(3), "head": jnp.zeros(3), "trained": "head"}
     state = run(step, first, 2)
-    with pytest.warns(UserWarning, match=r"state\['base'\] differs.*never exchanged"):
+    with pytest.raises(ValueError, match=r"trains state\['base'\].*never be exchanged"):
         run(step, step.replace(state, lambda s: s | {"trained": "base head"}), 1)
 
 

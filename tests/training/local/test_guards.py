@@ -10,7 +10,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 from local_steps import ROWS, descend, diloco, distance, draw, make_mesh, put, wrap
 
-from bagua_jax import Workers, algorithms, local_training
+from bagua_jax import Workers, algorithms, compare, local_training
 
 pytestmark = pytest.mark.quick
 
@@ -122,13 +122,22 @@ def _step_of(loss):
 
 @pytest.mark.release_except("rows")
 @pytest.mark.parametrize("name", BUILT_IN)
-def test_a_built_in_global_batch_size_is_named_by_its_line(name):
-    def init(size):
-        wrap(_step_of(functools.partial(BUILT_IN[name], size)), 2).init(FIRST, X)
+def test_a_built_in_global_batch_size_is_refused_by_its_line(name):
+    wrong, right = (
+        wrap(_step_of(functools.partial(BUILT_IN[name], k)), 2) for k in (12, 6)
+    )
+    for _ in range(2):
+        with pytest.raises(ValueError, match=r"test_guards.py:\d+.* (12|60), a const"):
+            wrong(FIRST, X)
+    right.init(FIRST, X)
 
-    with pytest.warns(UserWarning, match=r"test_guards.py:\d+.* (12|60), a constant"):
-        init(12)
-    init(6)
+
+def test_a_built_in_size_is_refused_if_only_its_gradient_is_used():
+    def train_step(state, x):
+        return {"params": jax.grad(lambda w: (x @ w).sum() / 12)(state["params"])}
+
+    with pytest.raises(ValueError, match="divides a sum by 12"):
+        wrap(train_step, 2)(FIRST, X)
 
 
 @pytest.mark.release_except("<lambda>6")
@@ -143,9 +152,13 @@ def test_a_built_in_global_batch_size_is_named_by_its_line(name):
         lambda w, x: w[0] - (1 / 12) * jax.grad(lambda b: jnp.mean((x - b) ** 2))(w[0]),
         lambda w, x: jnp.mean(jnp.tile(w, 3).reshape(12, 2)) * x.sum(),
         lambda w, x: jnp.mean(jnp.concatenate([x, x]).reshape(-1, 40)) * w.sum(),
+        lambda w, x: 2 * jnp.sum(x @ w) / 12,  # corrected for two workers
+        lambda w, x: jnp.sum(x @ w) / 12 * 2,
+        lambda w, x: (jnp.sum(x @ w) / 12) / (jnp.sum(x**2) / 12),
+        lambda w, x: jnp.sum(x @ w) * (1 / len(x)) / 12,
     ],
 )
-def test_other_uses_of_the_same_number_cause_no_warning(loss):
+def test_other_uses_of_the_same_number_are_accepted(loss):
     assert wrap(_step_of(loss), 2).init(FIRST, X)["each"]["params"].shape == (2, 8)
 
 
@@ -196,11 +209,42 @@ def test_a_worker_that_always_fails_is_reported_less_and_less_often():
     assert len(said) == 4 and np.all(mean["params"] > 2)
 
 
-def test_a_loop_that_drops_the_workers_state_is_told_so():
+def test_a_loop_that_drops_the_workers_state_is_refused():
     step = wrap(descend, 2)
-    with pytest.warns(UserWarning, match="Pass on the state that it returns"):
-        for _ in range(3):
-            step(FIRST, X)
+    for _ in range(3):  # a warm-up
+        step(FIRST, X)
+    for _ in range(2):
+        with pytest.raises(ValueError, match="pass on the state that the step returns"):
+            step(dict(FIRST), X)
+    assert step(step.init(FIRST, X), X)[1].shape == (2,)
+
+
+def test_a_step_of_nnx_is_refused_even_if_the_loop_keeps_its_results():
+    nnx = pytest.importorskip("flax.nnx")
+
+    def train_step(model, x):
+        model.bias[...] += x.mean()
+        return x.mean()
+
+    model, losses = nnx.Linear(1, 1, rngs=nnx.Rngs(0)), []
+    step = wrap(train_step, 2, params=nnx.Param)
+    with pytest.raises(ValueError, match="new states were dropped"):
+        for _ in range(4):
+            losses.append(step(model, X))
+
+
+def test_many_calls_from_ordinary_states_are_accepted_if_nothing_is_lost():
+    step, state = wrap(descend, 2, donate=False), FIRST
+    kept = [step(FIRST, X) for _ in range(5)]
+    for _ in range(5):
+        state = step.average(step(state, X)[0])
+        step(step(FIRST, X)[0], X)
+    started = step.init(FIRST, X)
+    for _ in range(5):  # as for timing
+        assert distance(step(started, X), kept[0]) == 0
+    step = wrap(descend, 2, algorithms.local_sgd(axis_name="data", local_steps=1))
+    for _ in range(2):
+        assert compare(descend, step, {"params": 1.0}, X).startswith("equal")
 
 
 def test_a_result_with_two_parts_like_the_state_is_refused():

@@ -143,12 +143,17 @@ def test_fit_resumes_in_mid_round_from_its_own_files(keras, tmp_path):
     other.load_weights(file)
     other.train_on_batch(X[:8], Y[:8])
     assert again.state["exchange"].count == 4
-    other, _ = wrapped(
+    other, again = wrapped(
         keras, two, algorithms.local_sgd(axis_name="data", local_steps=2)
     )
     other.load_weights(file)
-    with pytest.warns(UserWarning, match="belongs to another optimizer or algorithm"):
-        other.train_on_batch(X[:8], Y[:8])
+    for _ in range(2):
+        with pytest.raises(ValueError, match="belongs to another optimizer or algor"):
+            other.train_on_batch(X[:8], Y[:8])
+    again.state = None
+    assert distance(other.get_weights(), mean) == 0
+    other.train_on_batch(X[:8], Y[:8])
+    assert again.state["exchange"].count == 1
 
 
 @pytest.mark.release_except("devices")
@@ -194,9 +199,12 @@ def test_fit_resumes_from_every_format_of_keras(keras, tmp_path, kind):
     assert again.state["exchange"].count == 6
     if kind != "orbax weights":
         assert distance(again.state, step.state) == 0
-    with pytest.warns(UserWarning, match="get_state_tree.*save_weights"):
-        tree = model.get_state_tree()
+    tree = model.get_state_tree()
     assert list(tree["non_trainable_variables"]) == ["model"]
+    with pytest.raises(ValueError, match="middle of a run.*save_weights"):
+        other.set_state_tree(tree)
+    del tree["optimizer_variables"]
+    other.set_state_tree(tree)
 
 
 def test_new_weights_reach_the_workers_and_survive_a_refusal(keras):

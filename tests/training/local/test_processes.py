@@ -53,18 +53,23 @@ assert sum("worker 0 computed" in str(w.message) for w in said) == 1 - me
 moved = distance(step.workers.rows(state["each"]["params"]), plain)
 assert (moved > 0) == me
 
-def told(weights, batch, algorithm):
-    step = wrap(descend, mesh, algorithm, batch_axes=0)
-    with warnings.catch_warnings(record=True, action="always") as said:
-        for _ in range(2):
-            step(step({"params": weights}, batch)[0], batch)
-    return [str(w.message).split()[1] for w in said]
+def refused(weights, batch, algorithm):
+    step, names = wrap(descend, mesh, algorithm, batch_axes=0), []
+    state = step.init({"params": weights}, batch)
+    for _ in range(2):
+        try:
+            state, _ = jax.block_until_ready(step(state, batch))
+        except ValueError as error:
+            names.append(str(error).split()[1])
+    jax.block_until_ready(step({"params": same}, own(same, ROWS)))  # the cures
+    return names
 
-equal_arrays._PATIENCE_S = 300  # so that both warn, however busy the machine is
+equal_arrays._PATIENCE_S = 300  # so that both raise, however busy the machine is
 same, other = np.float32([0, 1, 2, 3]), np.roll(np.float32([0, 1, 2, 3]), me)
-assert told(jnp.array(other), same, diloco(3)) == ["state['params']"]
-assert told(same, other, diloco(3)) == ["inputs[0]"]
-assert not told(other, own(other, ROWS), algorithms.decentralized(axis_name="data"))
+assert refused(jnp.array(other), same, diloco(3)) == ["state['params']"] * 2
+assert refused(same, other, diloco(3)) == ["inputs[0]"] * 2
+assert not refused(other, own(other, ROWS), algorithms.decentralized(axis_name="data"))
+assert not refused(other, same, algorithms.noloco(axis_name="data", local_steps=3))
 """
 
 

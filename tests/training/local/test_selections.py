@@ -1,4 +1,4 @@
-"""Frozen weights and moving averages among `params` cause one warning; weights none."""
+"""Frozen weights among `params` cause a warning, and statistics get no outer step."""
 
 import functools
 import re
@@ -24,17 +24,19 @@ IS_BASE = {"base": True, "head": False}
 
 
 def said(train_step, state, params, algorithm=None, inputs=(X,), **named):
-    """Return the kind of each warning, with the leaves that it names."""
+    """Return the kind of each warning with its leaves, and the leaves only averaged."""
     step = wrap(train_step, 2, algorithm, params=params)
     with warnings.catch_warnings(record=True, action="always") as seen:
         step.init(jax.eval_shape(lambda: state), *inputs, **named)
-    kinds = "frozen weights|moving averages|undoes|does not select|$"
+    kinds = "frozen weights|$"
+    names = step._layout.ordinary.form.names()
+    averaged = [names[k] for k in sorted(step._layout.ties.averaged)]
     return [
         " ".join(
             [re.search(kinds, text)[0] or text, *re.findall(r"state(\[\S*\])", text)]
         )
         for text in (str(w.message) for w in seen)
-    ]
+    ] + [" ".join(["moving averages", *averaged])] * bool(averaged)
 
 
 def loss_fn(p, x):
@@ -168,7 +170,7 @@ def both(state):
 @pytest.mark.release_except("sum-after", "periodic-target")
 @pytest.mark.parametrize("form", ["after", "before", "target", "by hand", "scanned"])
 @pytest.mark.parametrize("name", AVERAGES)
-def test_an_average_of_the_weights_is_named_and_the_cure_is_silent(name, form):
+def test_an_average_of_the_weights_is_found_if_it_would_get_an_outer_step(name, form):
     train_step, state = averaging_step(AVERAGES[name], form)
     assert said(train_step, state, both) == ["moving averages ['a']"]
     assert said(train_step, state, lambda s: s["w"]) == []
@@ -193,19 +195,20 @@ ALGORITHMS = {  # and whether they spoil an average
     "edit": (algorithms.edit(**WHERE), True),
     "slowmo": (algorithms.slowmo(0.1, **WHERE), True),
     "streaming": (algorithms.streaming_diloco(**WHERE, fragments=2), True),
+    "scaffold": (algorithms.scaffold(**WHERE, outer_learning_rate=1.5), True),
     "momentum": (algorithms.quasi_global_momentum(0.1, axis_name="data"), True),
 }
 
 
 @pytest.mark.release_except("plain diloco")
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_only_an_algorithm_that_does_more_than_average_causes_the_warning(name):
+def test_no_algorithm_does_more_than_average_a_moving_average(name):
     algorithm, spoils = ALGORITHMS[name]
     found = said(*averaging_step(AVERAGES["sum"]), both, algorithm)
     assert found == ["moving averages ['a']"] * spoils
 
 
-def test_an_algorithm_with_side_effects_is_not_run_for_the_warning():
+def test_an_algorithm_with_side_effects_is_refused_without_being_run():
     calls = []
 
     def update(updates, state, params):
@@ -213,13 +216,72 @@ def test_an_algorithm_with_side_effects_is_not_run_for_the_warning():
         return diloco().update(updates, state, params)
 
     logged = optax.GradientTransformation(diloco().init, update)
-    found = said(*averaging_step(AVERAGES["sum"]), both, logged)
-    assert (found, calls) == (["moving averages ['a']"], [])
+    with pytest.raises(ValueError, match=r"no gradient trains.*state\['a'\]\. "):
+        said(*averaging_step(AVERAGES["sum"]), both, logged)
+    assert not calls
+
+
+def test_a_custom_outer_step_on_a_moving_average_is_refused():
+    def overshoot(x, anchor, plan):
+        mean = algorithms.weights.average(x, plan, "data")
+        new = jax.tree.map(lambda a, m: a + 1.5 * (m - a), anchor, mean)
+        return new, new
+
+    def init(params):
+        return algorithms.weights.worker_copy(params, "data")
+
+    own = algorithms.weights.transform("own", init, overshoot, "data")
+    train_step, state = averaging_step(AVERAGES["sum"])
+    with pytest.raises(ValueError, match="no gradient trains.*Leave them out"):
+        said(train_step, state, both, own)
+    assert said(train_step, state, lambda s: s["w"], own) == []
+
+
+@pytest.mark.release_except("2-False")
+@pytest.mark.parametrize(
+    ("where", "background"), [(2, False), ((2, 2), False), ((2, 1), True)], ids=str
+)
+def test_a_moving_average_is_averaged_and_the_weights_get_their_outer_step(
+    where, background
+):
+    train_step, first = averaging_step(AVERAGES["sum"], "target")
+    where = where if where == 2 else make_mesh(where)
+    step = wrap(train_step, where, params=both, batch_axes=0, background=background)
+    state, right, speed = first, first, 0
+    for _ in range(3):
+        state = step(step(state, X), X)
+        own = [train_step(train_step(right, x), x) for x in np.split(X, 2)]
+        mean = jax.tree.map(lambda a, b: (a + b) / 2, *own)
+        speed = 0.9 * speed + (move := right["w"] - mean["w"])
+        right = mean | {"w": right["w"] - 0.7 * (move + 0.9 * speed)}
+    assert distance(state["each"], right) < 1e-5
+    assert state["exchange"].anchor.keys() == {"w", "a"}  # as checkpoints have it
+
+
+def test_an_average_that_only_a_flag_updates_is_found_at_once():
+    update, state = averaging_step(AVERAGES["sum"])
+
+    def train_step(state, x, is_due):
+        return update(state, x) | ({} if is_due else {"a": state["a"]})
+
+    assert said(train_step, state, both, is_due=False) == ["moving averages ['a']"]
+
+
+def test_a_selected_array_that_is_computed_again_is_refused():
+    def train_step(state, x):
+        u = jnp.tanh(state["w"] @ (state["w"].T @ state["u"]))
+        grad = jax.grad(lambda w: jnp.mean((x @ w) ** 2) / (u @ w).sum())(state["w"])
+        return {"w": state["w"] - grad, "u": u}
+
+    state = {"w": MODEL["head"], "u": X[0]}
+    with pytest.raises(ValueError, match=r"no gradient trains.*state\['u'\]\. "):
+        said(train_step, state, lambda s: s)
+    assert said(train_step, state, lambda s: s, AVERAGE) == []
 
 
 @pytest.mark.release_except("True")
 @pytest.mark.parametrize("is_read", [False, True])
-def test_running_statistics_are_named(is_read):
+def test_running_statistics_are_found(is_read):
     def train_step(state, x):
         def loss(p):
             h = x @ p["base"]
@@ -238,10 +300,14 @@ def floats(state):
     return [x for x in jax.tree.leaves(state) if x.dtype == jnp.float32]
 
 
-def test_an_optimizers_moments_are_named():
-    (found,) = said(*optax_step(ADAM), floats)
-    assert found.startswith("moving averages ['opt'][0].mu['base']")
-    assert "['p']" not in found
+@pytest.mark.release_except("adam with L2")
+@pytest.mark.parametrize("name", ["adam", "adam with L2", "adagrad"])
+def test_an_optimizers_moments_are_found(name):
+    tx = optax.adagrad(0.1) if name == "adagrad" else ADAM
+    tx = optax.chain(optax.add_decayed_weights(0.1), tx) if "L2" in name else tx
+    train_step, state = optax_step(tx)
+    (found,) = said(train_step, state, floats)
+    assert found.count("['opt']") == len(floats(state["opt"])) and "['p']" not in found
 
 
 def with_master(state, x):
@@ -298,7 +364,7 @@ def test_the_manuals_line_for_nnx_is_right_with_lora_and_an_ema():
 
     with pytest.warns(UserWarning, match=r"nnx.state\(s\[0\], s\[1\].wrt\)") as seen:
         wrap(train_step, 2, params=nnx.Param).init(state, X)
-    assert len(seen) == 2
+    assert len(seen) == 1
     step = wrap(train_step, 2, params=lambda s: nnx.state(s[0], s[1].wrt))
     average = 0
     for _ in range(5):
@@ -313,7 +379,7 @@ def test_the_manuals_line_for_nnx_is_right_with_lora_and_an_ema():
 
 @pytest.mark.release_except("0")
 @pytest.mark.parametrize("axis", [0, 1])
-def test_a_whole_leaf_with_the_rows_of_the_batch_is_named_and_the_cures_work(axis):
+def test_a_whole_leaf_with_the_rows_of_the_batch_is_refused_and_the_cures_work(axis):
     def train_step(w, batch):
         loss = batch["x"].sum() / batch["lengths"].sum()
         return w - loss, loss
@@ -322,11 +388,34 @@ def test_a_whole_leaf_with_the_rows_of_the_batch_is_named_and_the_cures_work(axi
     rows = put(np.ones((8, 3)).swapaxes(0, axis), mesh, P(*[None] * axis, "data"))
     batch = {"x": rows, "lengths": np.full(8, 3), "table": np.ones((5, 7))}
     make = functools.partial(wrap, train_step, mesh, AVERAGE, params=lambda w: w)
-    with pytest.warns(UserWarning, match=r"all 8 rows of inputs\[0\]\['lengths'\], be"):
-        make().init(jax.ShapeDtypeStruct((), "float32"), batch)
+    step = make()
+    for _ in range(2):
+        with pytest.raises(ValueError, match=r"8 rows of inputs\[0\]\['lengths'\], be"):
+            step(0.0, batch)
     axes = {"x": axis, "lengths": None, "table": None}
     make(batch_axes=(axes,)).init(jax.ShapeDtypeStruct((), "float32"), batch)
     _, loss = make(batch_axes=(axes | {"lengths": 0},))(0.0, batch)
     assert distance(loss, 1) == 0
     batch["lengths"] = put(batch["lengths"], mesh, P("data"))
     make().init(jax.ShapeDtypeStruct((), "float32"), batch)
+
+
+TABLES = {
+    "looked up": lambda x, t: t[x[:, 0].astype(int)].mean() / t.sum(),
+    "multiplied": lambda x, t: (x @ t).mean(),
+    "unused": lambda x, t: x.mean(),
+}
+
+
+@pytest.mark.parametrize("name", TABLES)
+def test_a_table_that_the_step_shows_to_be_one_may_have_the_batchs_length(name):
+    mesh, x, table = make_mesh((2,), ("data",)), np.eye(8, dtype="f"), 1 + draw(8) ** 2
+    step = wrap(lambda s, *xs: (s, TABLES[name](*xs)), mesh, metrics="mean")
+    _, found = step({"params": X[0]}, put(x, mesh, P("data")), table)
+    assert distance(found, TABLES[name](x, table)) < 1e-6
+
+
+def test_batch_axes_do_not_settle_an_input_that_is_passed_by_name():
+    step = wrap(lambda s, x, mask: (s, x.sum() / mask.sum()), 2, batch_axes=(0,))
+    with pytest.raises(ValueError, match=r"all 8 rows of inputs\['mask'\]"):
+        step({"params": X[0]}, X, mask=np.ones(8))

@@ -2,7 +2,6 @@
 
 import functools
 import re
-import warnings
 
 import jax
 import jax.numpy as jnp
@@ -12,6 +11,7 @@ import pytest
 from flax import serialization
 from local_steps import distance, draw, make_mesh, wrap
 
+from bagua_jax import compare
 from bagua_jax.algorithms import local_sgd
 
 ADAM = optax.adam(0.05, eps=1e-3)
@@ -114,7 +114,7 @@ OPTIMIZERS = {
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_only_a_trained_network_that_is_not_selected_is_named(name):
+def test_only_a_trained_network_that_is_not_selected_is_refused(name):
     tx = OPTIMIZERS[name]
 
     def update(s, x):
@@ -136,15 +136,74 @@ def test_only_a_trained_network_that_is_not_selected_is_named(name):
         "target": draw(5),
         "mean": X[0],
     }
-    step = wrap(train_step, 2, AVERAGE, params=lambda s: s["nets"]["actor"])
-    with pytest.warns(match=re.escape("trains state['nets']['critic'], which")):
-        step.init(jax.eval_shape(lambda: state), X)
+    make = functools.partial(wrap, train_step, 2, params=lambda s: s["nets"]["actor"])
+    step, state = make(), jax.eval_shape(lambda: state)
+    for _ in range(2):
+        with pytest.raises(ValueError, match=re.escape("state['nets']['critic'], whi")):
+            step.init(state, X)
+    make(personal=lambda s: s["nets"]["critic"]).init(state, X)
+
+
+def descend_both(networks, x):
+    loss, grads = jax.value_and_grad(loss_fn)(networks, jnp.zeros(5), x)
+    return optax.tree.add_scale(networks, -0.1, grads), loss
+
+
+@pytest.mark.parametrize("params", [lambda s: s["actor"], lambda s: s], ids=["", "all"])
+def test_each_worker_keeps_its_personal_layer(params):
+    options = {"params": params, "personal": lambda s: s["critic"]}
+    step = wrap(descend_both, 3, AVERAGE, **options)
+    state = step(step(NETWORKS, X)[0], X)[0]
+    own = [descend_both(descend_both(NETWORKS, x)[0], x)[0] for x in np.split(X, 3)]
+    right = jax.tree.map(lambda *w: np.stack(w), *own)
+    assert distance(state["each"], right | {"actor": right["actor"].mean(0)}) < 1e-6
+    every_step = local_sgd(axis_name="data", local_steps=1)
+    step = wrap(descend_both, 3, every_step, **options)
+    assert compare(descend_both, step, NETWORKS, X).startswith("equal")
+
+
+def test_personal_layers_must_leave_some_to_exchange():
+    with pytest.raises(ValueError, match="personal= must leave some"):
+        wrap(descend_both, 2, params=lambda s: s, personal=lambda s: s)(NETWORKS, X)
+    with pytest.raises(TypeError, match="personal must be a function"):
+        wrap(descend_both, 2, personal="critic")
+
+
+def balanced(s, x):
+    """The loss has a weight that follows the gradient's norm."""
+    grad = jax.grad(lambda w: s["weight"] * jnp.mean((x @ w) ** 2))(s["params"])
+    weight = 0.9 * s["weight"] + 0.1 / jnp.linalg.norm(grad)
+    return s | {"params": s["params"] - grad, "weight": weight}
+
+
+def masked(s, x, zeros=np.zeros(5, np.float32)):  # noqa: B008
+    grads = jax.grad(loss_fn)({"actor": s["params"], "critic": s["frozen"]}, zeros, x)
+    frozen = s["frozen"] - zeros * grads["critic"]
+    return s | {"params": s["params"] - grads["actor"], "frozen": frozen}
+
+
+def scaled(s, x):
+    def loss(networks):
+        return s["weight"] * loss_fn(networks, jnp.zeros(5), x)
+
+    networks = {"actor": s["params"], "critic": s["frozen"]}
+    grads = jax.tree.map(lambda g: g / s["weight"], jax.grad(loss)(networks))
+    new = optax.apply_updates(networks, ADAM.update(grads, ADAM.init(networks))[0])
+    return s | {"params": new["actor"], "frozen": new["critic"]}
+
+
+def test_only_a_gradient_trains_and_no_loss_scale_hides_it():
+    state = {"params": draw(3, 5), "frozen": draw(5), "weight": 1.0}
+    for train_step in balanced, masked:
+        assert wrap(train_step, 2).init(state, X)["each"]["params"].shape == (2, 3, 5)
+    with pytest.raises(ValueError, match=re.escape("trains state['frozen'], which")):
+        wrap(scaled, 2).init(state, X)
 
 
 # --- replay buffers ---
 
 
-def test_a_resize_names_the_buffers_that_it_averages():
+def test_a_resize_gives_each_new_worker_the_buffers_of_an_old_one():
     def collect(s, x):
         return {
             "params": s["params"] + x.mean(),
@@ -158,7 +217,9 @@ def test_a_resize_names_the_buffers_that_it_averages():
     first = {"params": X[0], "mean": X[0], "place": 0} | empty
     three, two = (wrap(collect, n, AVERAGE) for n in (3, 2))
     state = three(first, X)
-    with pytest.warns(match=re.escape("of state['frames'], state['seen'] become")):
-        two.resize(state, two.init(first, X))
-    with warnings.catch_warnings(action="error"):
-        two.resize(three.replace(state, lambda s: s | empty), two.init(first, X))
+    old = jax.device_get(state["each"])
+    found = two.resize(state, two.init(first, X))["each"]
+    right = {name: x[:2] for name, x in old.items()}
+    assert distance(found, right | {"params": old["params"].mean(0)}) < 1e-6
+    found = two.resize(three.replace(state, lambda s: s | empty), two.init(first, X))
+    assert distance(found["each"]["mean"], old["mean"].mean(0)) < 1e-6

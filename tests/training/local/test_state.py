@@ -109,7 +109,7 @@ def test_resizing_keeps_the_course_of_a_linear_problem(shapes, dtype):
         new(state, rows)
     resized = new.resize(state, like)
     assert distance(new.resize(state, new.abstract()), resized) == 0
-    assert new.average(resized)["seen"] == 2**25 + 12
+    assert new.average(resized)["seen"] == 2**25 + 4 * 12
     found, right = (
         step.average(train(step, s, [rows] * 2)[0])["params"]
         for step, s in ((new, resized), (old, state))
@@ -184,15 +184,14 @@ def test_mean_metrics_do_not_average_different_rows(where):
         np.testing.assert_array_equal(found[name], right[name])
 
 
-def test_mean_metrics_warn_if_a_step_for_one_worker_may_return_rows():
+def test_mean_metrics_are_refused_if_a_step_for_one_worker_may_return_rows():
     def train_step(state, x):
         rows = x.reshape(4, 3)  # fails for the global batch
         return state, {"rows": rows[:, 0], "columns": rows.mean(0)}
 
     x, state = np.arange(24.0, dtype=np.float32).reshape(8, 3), {"params": jnp.ones(2)}
-    with pytest.warns(UserWarning, match=r"output of shape \(4,\)") as caught:
+    with pytest.raises(ValueError, match=r"output of shape \(4,\)"):
         wrap(train_step, 2, metrics="mean")(state, x)
-    assert len(caught) == 1
     found = wrap(train_step, 2, metrics="each")(state, x)[1]
     np.testing.assert_array_equal(found["rows"].ravel(), x[:, 0])
 

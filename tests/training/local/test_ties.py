@@ -1,7 +1,6 @@
 """Test leaves that are tied to the parameters, and outer steps on whole leaves."""
 
 import pickle
-import warnings
 
 import jax
 import jax.numpy as jnp
@@ -155,13 +154,13 @@ def test_leaves_that_only_resemble_the_parameters_stay_local():
     assert distance(found, [6, 3 * OPTIMA, 2 * OPTIMA]) == 0
 
 
-def test_parameters_that_are_overwritten_in_another_way_cause_a_warning():
+def test_parameters_that_are_overwritten_in_another_way_are_refused():
     def train_step(state, x):
         flat = state["flat"] + x.mean()
         return {"params": flat.reshape(2, 4), "flat": flat}
 
     state = {"params": np.zeros((2, 4), "float32"), "flat": np.zeros(8, "float32")}
-    with pytest.warns(UserWarning, match=r"from state\['flat'\].*also select"):
+    with pytest.raises(ValueError, match=r"from state\['flat'\].*also select"):
         wrap(train_step, 4, AVERAGE)(state, OPTIMA)
     step = wrap(train_step, 4, AVERAGE, params=lambda s: s)
     for _ in range(4):
@@ -306,19 +305,21 @@ def regression(tx, l2=0):
     return train_step, {"params": first, "opt": tx.init(first)}
 
 
-def undoing_warnings(train_step, state):
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
+def is_refused(train_step, state):
+    try:
         wrap(train_step, 4, AVERAGE).init(jax.eval_shape(lambda: state), draw(8, 8))
-    return ["undoes every exchange" in str(w.message) for w in said]
+    except ValueError as error:
+        assert "undoes every exchange" in str(error)
+        return True
+    return False
 
 
 @pytest.mark.release_except("fromage-0")
 @pytest.mark.parametrize("l2", [0, 1e-4])
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_an_optimizer_that_would_undo_the_exchange_causes_a_warning(name, l2):
+def test_an_optimizer_that_would_undo_the_exchange_is_refused(name, l2):
     tx, forgets = OPTIMIZERS[name]
-    assert undoing_warnings(*regression(tx, l2)) == [True] * forgets
+    assert is_refused(*regression(tx, l2)) == forgets
 
 
 def flat_master(w, m, a, g):
@@ -387,7 +388,9 @@ RULES |= {decayed_momentum: False, fista: False, heavy_ball: False}
 @pytest.mark.parametrize("guard", ["none", "where", "cond"])
 @pytest.mark.parametrize("l2", [0, 1e-4])
 @pytest.mark.parametrize("rule", RULES)
-def test_a_handwritten_rule_warns_if_it_forgets_a_change_of_weights(rule, l2, guard):
+def test_a_handwritten_rule_is_refused_if_it_forgets_a_change_of_weights(
+    rule, l2, guard
+):
     def train_step(state, x):
         g = gradient(state["params"], x, l2)
         new = dict(zip(first, rule(*map(state.get, first), g), strict=True))
@@ -399,7 +402,7 @@ def test_a_handwritten_rule_warns_if_it_forgets_a_change_of_weights(rule, l2, gu
 
     w = draw(8, 2) / 10
     first = {"params": w, "m": w.ravel(), "a": w}
-    assert undoing_warnings(train_step, first) == [True] * RULES[rule]
+    assert is_refused(train_step, first) == RULES[rule]
     x, moved = np.zeros((8, 8), np.float32), first | {"params": w + 0.01}
     kept = train_step(moved, x)["params"] - train_step(first, x)["params"]
     assert (np.abs(kept).max() < 1e-4) == RULES[rule]

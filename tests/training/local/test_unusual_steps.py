@@ -147,10 +147,13 @@ def test_complex_weights_are_exchanged_as_their_two_parts(where):
     assert np.abs(resized["each"]["params"]["w"][3] - right.mean(0)).max() < 1e-5
 
 
-def test_complex_weights_that_are_left_out_cause_a_warning():
-    train_step = lambda state, x: jax.tree.map(lambda w: w + x.mean(), state)  # noqa: E731
+def test_complex_weights_that_are_left_out_are_refused():
+    def train_step(state, x):
+        grads = jax.grad(lambda s: abs(s["params"] + s["phase"] - x).mean())(state)
+        return jax.tree.map(lambda w, g: w - g.conj(), state, grads)
+
     state = {"params": np.float32(0), "phase": np.complex64(1j)}
-    with pytest.warns(UserWarning, match=r"complex array state\['phase'\].*select it"):
+    with pytest.raises(ValueError, match=r"trains state\['phase'\], which"):
         wrap(train_step, 4).init(state, OPTIMA)
 
 

@@ -72,7 +72,7 @@ def divide(types: list, form: Form, batch_axes: Any, workers: Workers) -> list[I
 def _given_dimensions(batch_axes: Any, types: list, form: Form, sharded: list) -> list:
     """Expand ``batch_axes`` to a dimension, or ``None``, for each array."""
     if isinstance(batch_axes, int):  # scalars and keys have no rows
-        is_key = list(map(_is_raw_key, types))
+        is_key = list(map(is_raw_key, types))
         if all(t.shape[:1] in ((), (2,)) for t in types):  # or it is a batch of 2 rows
             is_key = [False] * len(types)
         pairs = zip(types, is_key, strict=True)
@@ -96,60 +96,8 @@ def _given_dimensions(batch_axes: Any, types: list, form: Form, sharded: list) -
     return given + sharded[len(given) :]  # keyword inputs go by their shardings
 
 
-def doubt(batch_axes: Any, inputs: list[Input], form: Form) -> str | None:
-    """Return a warning if a table seems to be divided, or a part of the batch not."""
-    if batch_axes is None:
-        return _doubt_of_whole(inputs, form)
-    lengths: dict[int, str] = {}
-    for name, x in zip(form.names(), inputs, strict=True):
-        if x.cut:
-            lengths.setdefault(x.whole.shape[x.cut[0]], readable(name))
-    if isinstance(batch_axes, int) and len(lengths) > 1:
-        listed = ", ".join(f"{name} has {rows}" for rows, name in lengths.items())
-        return (
-            f"local_training: batch_axes={batch_axes} divides inputs of different "
-            f"lengths: {listed}. A worker that gets a part of a table reads wrong "
-            "entries. Pass one entry for each input, with None for a table, such as "
-            f"batch_axes=({batch_axes}, None)."
-        )
-    _, named = form.unflatten(x.whole for x in inputs)
-    has_rows = any(_is_type(x) and x.ndim for x in jax.tree.leaves(named))
-    if has_rows and not lengths:
-        return (
-            f"local_training: batch_axes={batch_axes} divides no input, so all workers "
-            "see the same rows. It does not apply to inputs that are passed by name "
-            f"({', '.join(named)}). Pass the batch by position."
-        )
-    return None
-
-
-def _doubt_of_whole(inputs: list[Input], form: Form) -> str | None:
-    """Return a warning if an input stays whole, and has the rows of a divided one."""
-    named = list(zip(map(readable, form.names()), inputs, strict=True))
-    for divided, x in named:
-        if not x.cut:
-            continue
-        d = x.cut[0]
-        rows = x.whole.shape[d]
-        whole = [
-            name
-            for name, (t, _, cut, _) in named
-            if not cut and not _is_raw_key(t) and rows in t.shape[:1] + t.shape[d:][:1]
-        ]
-        if whole:
-            return (
-                f"local_training: each worker gets a part of the {rows} rows of "
-                f"{divided}, but all {rows} rows of {', '.join(whole)}, because only "
-                "inputs that are sharded over the workers are divided. A sum over such "
-                "an input is that of the whole batch, so a loss that divides by it is "
-                "too small. If it belongs to the batch, shard it too, or pass "
-                f"batch_axes={d}. If it is a table, give it None in batch_axes, such "
-                f"as batch_axes=({d}, None) for the inputs (batch, table)."
-            )
-    return None
-
-
-def _is_raw_key(x: jax.ShapeDtypeStruct) -> bool:
+def is_raw_key(x: jax.ShapeDtypeStruct) -> bool:
+    """Return whether a type is that of ``jax.random.PRNGKey``."""
     return (x.shape, x.dtype) == ((2,), "uint32")
 
 

@@ -1,11 +1,12 @@
 """Find what each array of a step's new state is computed from.
 
-Only warnings depend on this. Sets of the state's arrays are integers, with a bit for
+Sets of the state's arrays are integers, with a bit for
 each. Products with zero have no sources, so the gradient of a frozen weight has none
 after clipping. Neither has a scalar predicate, because a guard trains nothing.
 """
 
 import functools
+import math
 import operator
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -22,6 +23,7 @@ _KEEP = (_SAME_VALUES | kinds.MOVES | kinds.SIGNED_SUMS) - {"gather"}
 _KEEP |= {"clamp", "max", "min", "select_n"}
 _KEEP_ZEROS = _KEEP | {"abs", "reduce_sum", "sign", "sqrt", "square"}
 _PRODUCTS = kinds.CONTRACTIONS | {"and", "mul"}
+_MOST_ELEMENTS = 2**22  # of a constant that is read, because it may be a mask of zeros
 
 
 class Sources(NamedTuple):
@@ -94,7 +96,8 @@ def _join(values: Sequence[Sources]) -> Sources:
 def _constant(x: Any) -> Sources:
     """Look at numbers and masks; other arrays may be large, or in other processes."""
     dtype = getattr(x, "dtype", type(x))
-    is_number = not np.shape(x) and jnp.issubdtype(dtype, jnp.number)
+    is_small = math.prod(np.shape(x)) <= _MOST_ELEMENTS
+    is_number = is_small and jnp.issubdtype(dtype, jnp.number)
     is_here = getattr(x, "is_fully_addressable", not hasattr(x, "sharding"))
     if is_here and (is_number or jnp.issubdtype(dtype, jnp.bool_)):
         values = np.asarray(x)

@@ -7,14 +7,13 @@ would undo the exchange. A *moment* changes a parameter element by element.
 Copies are proved, not guessed: their values are equal sums of unknown terms.
 """
 
-import itertools
+import collections
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from bagua_jax._internal import warning
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._internal.in_optax import taking_back
-from bagua_jax._internal.jaxprs.sums import Step, Sum, add
+from bagua_jax._internal.jaxprs.sums import Step, Sum, add, members, unknowns
 from bagua_jax.training._local.arrays import trees
 
 
@@ -27,6 +26,8 @@ class Ties(NamedTuple):
         moments: the arrays that it is computed from, element by element.
         followers: the arrays that are computed from it in that way, such as an average.
         changed: all arrays of the state that the step may change.
+        averaged: the parameters that get no outer step; see :mod:`.averages`.
+        counters: the arrays of which a worker has a share; see :mod:`.counters`.
     """
 
     copies: list[list[int]]
@@ -34,6 +35,8 @@ class Ties(NamedTuple):
     moments: list[list[int]]
     followers: list[list[int]]
     changed: frozenset[int] = frozenset()
+    averaged: frozenset[int] = frozenset()
+    counters: frozenset[int] = frozenset()
 
 
 def of_both(a: Ties, b: Ties, params: Sequence[int]) -> Ties:
@@ -42,12 +45,12 @@ def of_both(a: Ties, b: Ties, params: Sequence[int]) -> Ties:
     A copy in one step stays a copy if the other step changes neither array. So a master
     weight does, and a target network that only one step renews does not.
     """
-    ties = Ties([], [], [], [], a.changed | b.changed)
+    ties = Ties([], [], [], [], a.changed | b.changed, a.averaged | b.averaged)
     for i, p in enumerate(params):
         copies = [
             k
             for k in sorted({*a.copies[i], *b.copies[i]})
-            if all(k in x.copies[i] or not x.changed & {p, k} for x in (a, b))
+            if all(k in x.copies[i] or x.changed.isdisjoint([p, k]) for x in (a, b))
         ]
         masters = [x.masters[i] for x in (a, b) if x.masters[i] in copies]
         moments = {*a.moments[i], *b.moments[i]}
@@ -59,29 +62,44 @@ def of_both(a: Ties, b: Ties, params: Sequence[int]) -> Ties:
 
 
 def find(
-    jaxpr: Any, types: Sequence[Any], params: Sequence[int], names: Sequence[str]
-) -> Ties:
+    jaxpr: Any, types: Sequence[Any], params: Sequence[int]
+) -> tuple[Ties, dict[int, list[int]]]:
     """Read the ties from a traced step.
 
     Args:
         jaxpr: from the arrays of the state and the inputs, to those of the new state.
         types: the arrays of the state.
         params: the indices of the parameters among them.
-        names: the path of each array.
 
-    Warns:
-        UserWarning: if a parameter is computed, wholly or in part, from a model in
-            leaves that are not its copies.
+    Returns:
+        The ties; and the parameters that are computed, wholly or in part, from a model
+        in arrays that are not their copies, each with these arrays.
     """
     step = Step.of(jaxpr, types)
     sums, _, old, new = step
     reads = [sums.reads(x) for x in new]
-    others = [k for k, t in enumerate(types) if trees.is_float(t) and k not in params]
+    others = {k for k, t in enumerate(types) if trees.is_float(t)} - {*params}
     changed = frozenset(k for k, was in enumerate(old) if new[k] != was)
+    # An array can be tied to a parameter only if one reads the other, or if they have
+    # the same computed terms.
+    readers = collections.defaultdict(set)
+    with_terms = collections.defaultdict(set)
+
+    def terms(k: int) -> frozenset[int]:
+        found = frozenset(unknowns(new[k]))
+        return frozenset(u for u in found if u >= len(types)) or found
+
+    for k in others:
+        with_terms[terms(k)].add(k)
+        for p in members(reads[k]):
+            readers[p].add(k)
     ties = Ties([], [], [], [], changed)
     without_master = []
     for p in params:
-        alike = [k for k in others if types[k].shape == types[p].shape]
+        near = (
+            others.intersection(members(reads[p])) | readers[p] | with_terms[terms(p)]
+        )
+        alike = [k for k in sorted(near) if types[k].shape == types[p].shape]
         moments = [k for k in alike if reads[p] >> k & 1]
         copies = [k for k in alike if _is_copy(add(new[p], new[k], -1), p, k)]
         copies = [k for k in copies if is_complex(types[k]) == is_complex(types[p])]
@@ -98,19 +116,7 @@ def find(
         )
         if len(exact) == 1:
             without_master.append(p)
-    lost = taking_back.in_step(step, params, without_master)
-    for p, sources in itertools.islice(lost.items(), 1):
-        warning.warn(
-            f"local_training: the step computes state{names[p]} from "
-            f"{', '.join(f'state{names[k]}' for k in sources[:4])}, and not only from "
-            "its own old value. Training therefore undoes every exchange, wholly or "
-            f"in part (in {len(lost)} of {len(params)} parameters). In params=, also "
-            "select the leaves that hold the model, as in params=lambda s: (s.params, "
-            "s.master). If they are an optimizer's, select all of its floats, and use "
-            "local_sgd: params=lambda s: [x for x in jax.tree.leaves(s) if x.dtype == "
-            "jnp.float32]."
-        )
-    return ties
+    return ties, taking_back.in_step(step, params, without_master)
 
 
 def _is_copy(difference: Sum, p: int, k: int) -> bool:

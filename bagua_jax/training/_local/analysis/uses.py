@@ -1,8 +1,9 @@
 """Find the arrays of a state that a step trains, and those that it stores data in.
 
-Only warnings depend on this. An array is *trained* if a differentiated function reads
-it, and the step then adds a term to it that comes from a backward pass. So moments,
-target networks and running statistics are not. A *buffer* is overwritten in parts.
+An array is *trained* if a differentiated function reads it, and the step then adds a
+term to it that comes from a backward pass. So moments, target networks and running
+statistics are not, nor is a weight of a loss that follows the size of gradients. A
+*buffer* is overwritten in parts.
 """
 
 import dataclasses
@@ -97,7 +98,11 @@ class _Reader:
                 return [*map(_union, *(self.run(x, xs[1:]) for x in form.bodies))]
         if kinds.is_identity(eqn):
             return xs
+        if any(var.aval.shape for var in eqn.outvars if _is_float(var)):
+            xs = list(map(_as_factor, eqn.invars, xs)) if _is_product(eqn) else xs
         result = self._result(eqn.primitive.name, xs)
+        if _drops_sign(eqn):
+            result = dataclasses.replace(result, is_gradient=False)
         return [result if _is_float(var) else Uses() for var in eqn.outvars]
 
     def _result(self, name: str, xs: list[Uses]) -> Uses:
@@ -114,6 +119,22 @@ class _Reader:
         if whole.is_gradient and weights:
             return Uses(weights, whole.trained | weights)
         return Uses(weights, whole.trained, is_gradient=whole.is_gradient)
+
+
+def _is_product(eqn: Any) -> bool:
+    return eqn.primitive.name in ("mul", "div")
+
+
+def _as_factor(var: Any, x: Uses) -> Uses:
+    """An array is no form of a scalar that multiplies it, such as a loss scale."""
+    return x if var.aval.shape else Uses(is_gradient=x.is_gradient)
+
+
+def _drops_sign(eqn: Any) -> bool:
+    name = eqn.primitive.name
+    is_even = name == "integer_pow" and eqn.params["y"] % 2 == 0
+    is_square = name == "mul" and eqn.invars[0] is eqn.invars[1]
+    return name in ("abs", "square") or is_even or is_square
 
 
 def _is_float(var: Any) -> bool:

@@ -1,9 +1,10 @@
-"""Warn of arrays that ``params=`` selects, although the step does not train them.
+"""Say that ``params=`` selects other arrays than the step trains.
 
-A frozen weight is sent in vain, and an outer step spoils a moving average.
+A network that is left out is never exchanged. A frozen weight is sent in vain, and an
+outer step spoils a statistic.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from bagua_jax._internal import warning, wasted
 from bagua_jax.training._local.analysis.tracing import Ordinary
@@ -15,30 +16,42 @@ _FOR_NNX = (
 )
 
 
-def warn_of_frozen(
-    ordinary: Ordinary,
-    params: Sequence[int],
-    frozen: Collection[int],
-    form: trees.Form,
-    frozen_with: Callable[[trees.Form], Collection[int]],
-) -> None:
-    """Warn if a large part of the parameters is not trained.
-
-    Args:
-        ordinary: the state.
-        params: the indices of the parameters among its arrays.
-        frozen: those of the parameters that no data reaches in this call.
-        form: the call's ``(args, kwargs)``, without their arrays.
-        frozen_with: returns such indices for a call with another form.
-    """
-    # A flag or a string may let networks take turns. Only a flag's values are known.
-    flags = {k: constant for k, constant in enumerate(form.constants) if constant}
-    if not frozen or any(kind is not bool for _, kind in flags.values()):
+def require_none_left_out(ordinary: Ordinary, trained: Collection[int]) -> None:
+    """Raise if there are such arrays, which neither argument selects."""
+    if not trained:
         return
-    for k, (value, _) in flags.items():
-        if _listed(ordinary, params, frozen):
-            flipped = (*form.constants[:k], (not value, bool), *form.constants[k + 1 :])
-            frozen = {*frozen} & {*frozen_with(form._replace(constants=flipped))}
+    names = ordinary.form.names()
+    listed = trees.listed([names[k] for k in sorted(trained)])
+    raise ValueError(
+        f"local_training: the step trains {listed}, which "
+        "params= does not select, so it would never be exchanged. Select all trained "
+        "networks, as in params=lambda s: (s.actor, s.critic). If each worker should "
+        "train its own, select it with personal=lambda s: s.critic. In mid-run, make a "
+        "new local_training for that, and start it from step.average(state)."
+    )
+
+
+def require_lasting(ordinary: Ordinary, undone: Mapping[int, Sequence[int]]) -> None:
+    """Raise if the step computes parameters from a model in other arrays."""
+    if not undone:
+        return
+    names = ordinary.form.names()
+    p, sources = next(iter(undone.items()))
+    raise ValueError(
+        f"local_training: the step computes state{names[p]} from "
+        f"{', '.join(f'state{names[k]}' for k in sources[:4])}, and not only from "
+        "its own old value. Training therefore undoes every exchange, wholly or "
+        "in part. In params=, also select the leaves that hold the model, as in "
+        "params=lambda s: (s.params, s.master). If they are an optimizer's, select all "
+        "of its floats, and use local_sgd: params=lambda s: [x for x in "
+        "jax.tree.leaves(s) if x.dtype == jnp.float32]."
+    )
+
+
+def warn_of_frozen(
+    ordinary: Ordinary, params: Sequence[int], frozen: Collection[int]
+) -> None:
+    """Warn if the ``frozen`` ones are a large part of the parameters."""
     listed = _listed(ordinary, params, frozen)
     if listed and not {*params} <= {*frozen}:
         warning.warn(
@@ -49,19 +62,15 @@ def warn_of_frozen(
         )
 
 
-def warn_of_averages(ordinary: Ordinary, averages: Sequence[int]) -> None:
-    """Warn of these arrays of a state, which are moving averages with an outer step."""
-    if not averages:
-        return
+def outer_step_refusal(ordinary: Ordinary, arrays: Sequence[int]) -> ValueError:
+    """Describe selected arrays that are no weights, and would get an outer step."""
     names = ordinary.form.names()
-    warning.warn(
-        "local_training: params= selects moving averages, such as an EMA of the "
-        "weights, running statistics or an optimizer's moments: "
-        f"{trees.listed([names[k] for k in averages])}. This algorithm does not just "
-        "average them, as local_sgd does. It moves them like trained weights, as by an "
-        "outer step, which makes them wrong. "
-        "Leave them out of params=; step.average still takes the workers' mean."
-        f"{_cure_for_nnx(ordinary)}"
+    return ValueError(
+        "local_training: params= selects arrays that no gradient trains, such as "
+        f"statistics: {trees.listed([names[k] for k in arrays])}. This algorithm would "
+        "not just average them, as local_sgd does, but move them like weights, which "
+        "makes them wrong. Leave them out of params=; step.average still takes the "
+        f"workers' mean.{_cure_for_nnx(ordinary)}"
     )
 
 

@@ -1,15 +1,16 @@
 """Convert the workers' state to another number of workers."""
 
+import itertools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import resizing
-from bagua_jax._internal import warning
 from bagua_jax.training._local.arrays import placing, trees
-from bagua_jax.training._local.state import exchange
-from bagua_jax.training._local.state.layout import Arrays, Layout, LocalState, mean
+from bagua_jax.training._local.state import exchange, shares
+from bagua_jax.training._local.state.layout import Arrays, Layout, LocalState
 
 
 def abstract(layout: Layout, n: int) -> LocalState:
@@ -65,10 +66,8 @@ def resize(
         )
 
     old = jax.tree.map(placing.fetch, old)
-    _warn_if_data_is_averaged(layout, old.each, buffers)
     with placing.context(None):
-        pairs = zip(old.each, layout.stacked, strict=True)
-        means = [mean(x) if yes else x for x, yes in pairs]
+        means = layout.combined(old.each, nodes)
     if any(isinstance(x, jax.ShapeDtypeStruct) for x in fresh.each):
         fresh = layout.start(means)  # for the parts that are reset
     fresh = jax.tree.map(placing.fetch, fresh)
@@ -82,6 +81,10 @@ def resize(
             jnp.broadcast_to(x, (n, *x.shape)) if yes else x
             for x, yes in zip(means, layout.stacked, strict=True)
         ]
+        for k in _inherited(layout, old.each, buffers):
+            each[k] = old.each[k][np.arange(n) % nodes]
+        for k in layout.ties.counters:
+            each[k] = shares.divided(means[k], n, layout.stacked[k])
         exact = [x[:: rows // n] for x in jax.tree.leaves(params)]
         zeros = [np.zeros_like(x) for x in fresh.remainder]
         each, remainder = layout.with_exact(each, exact, zeros)
@@ -89,19 +92,25 @@ def resize(
     return layout.wrap(layout.put(new))
 
 
-def _warn_if_data_is_averaged(layout: Layout, each: list, buffers: set[str]) -> None:
-    """Name the buffers and the arrays of integers that differ between workers."""
-    names = []
-    rows = zip(layout.ordinary.form.names(), each, layout.stacked, strict=True)
-    for name, x, is_stacked in rows:
-        if not is_stacked or x.ndim < 2 or trees.is_key(x) or x.dtype == jnp.uint32:
-            continue  # a scalar is a counter, and keys are not averaged
-        is_data = name in buffers or not trees.is_float(x)
-        if is_data and np.any(np.asarray(x) != np.asarray(x)[:1]):
-            names.append(name)
-    if names:
-        warning.warn(
-            f"resize: the workers' values of {trees.listed(names)} become their mean, "
-            "which no worker has seen. If these are environments or a replay buffer, "
-            "start them again: step.replace(state, lambda s: s.replace(buffer=empty))."
-        )
+def _inherited(layout: Layout, each: list, buffers: set[str]) -> set[int]:
+    """Return the arrays that a new worker takes from one old worker.
+
+    The mean of buffers or of arrays of integers is data that no worker has seen. If the
+    workers differ in one of those, all arrays next to the model stay with it, such as
+    the place in a buffer, or the rest of an environment.
+    """
+    ties = layout.ties
+    tied = itertools.chain(
+        layout.params.indices, *ties.copies, *ties.moments, *ties.followers
+    )
+    beside = {*np.flatnonzero(layout.stacked).tolist()} - {*tied} - ties.counters
+    names = layout.ordinary.form.names()
+
+    def is_data(k: int) -> bool:
+        x = each[k]
+        if x.ndim < 2 or trees.is_key(x) or x.dtype == jnp.uint32:
+            return False  # a scalar is a count, and keys are not averaged
+        has_no_mean = names[k] in buffers or not trees.is_float(x)
+        return has_no_mean and bool(np.any(np.asarray(x) != np.asarray(x)[:1]))
+
+    return beside if any(map(is_data, beside)) else set()

@@ -11,7 +11,7 @@ from jax.core import Tracer
 from bagua_jax._internal import param_paths
 from bagua_jax.training._local.analysis.tracing import Ordinary
 from bagua_jax.training._local.arrays import by_name, objects, placing, trees
-from bagua_jax.training._local.state import model_copy
+from bagua_jax.training._local.state import model_copy, shares
 from bagua_jax.training._local.state.layout import Arrays, Layout
 
 
@@ -130,19 +130,22 @@ def apply(edit: Edit, arrays: Arrays, old: Layout, layout: Layout) -> Arrays:
             if (jnp.shape(x), x.dtype) == (like.shape, like.dtype):
                 return x
         with placing.context(layout.workers.mesh):
+            if k in shared and k in layout.ties.counters:  # as in an ordinary state
+                n = layout.workers.shape[0]
+                x = shares.divided(jnp.asarray(x, like.dtype), n, layout.stacked[k])
             return placing.filled(x, like.shape, like.dtype, like.sharding)
 
     new = arrays._replace(each=[placed(*pair) for pair in enumerate(layout.types.each)])
     before = dict(zip(layout.params.indices, old.pick(arrays.each), strict=True))
     with placing.context(layout.workers.mesh):
-        shares = {
+        edited = {
             k: model_copy.shares_of_edit(x, new.each[k])
             for k, x in before.items()
             if k in own
             and (k in layout.narrow or layout.exchange.keeps_model)
             and jnp.any(new.each[k] != x)
         }
-        lost = {k: share.of_weights for k, share in shares.items()}
+        lost = {k: share.of_weights for k, share in edited.items()}
         lost |= dict.fromkeys(shared, 1.0)
         remainder = [
             _reduced(r, lost[k]) if k in lost else r
@@ -151,9 +154,9 @@ def apply(edit: Edit, arrays: Arrays, old: Layout, layout: Layout) -> Arrays:
     new = new._replace(remainder=remainder)
     if shared.keys() & before.keys():
         return _restarted(layout, new, shared, {k for group in groups for k in group})
-    if not shares or not layout.exchange.keeps_model:
+    if not edited or not layout.exchange.keeps_model:
         return new
-    return model_copy.follow(layout, new, shares, old.start_exchange_at_mean(arrays))
+    return model_copy.follow(layout, new, edited, old.start_exchange_at_mean(arrays))
 
 
 def after_loading(layout: Layout, arrays: Arrays, loaded: Sequence[int]) -> Arrays:
@@ -162,11 +165,11 @@ def after_loading(layout: Layout, arrays: Arrays, loaded: Sequence[int]) -> Arra
     As in a chain, a parameter counts only if all workers have the same value.
     """
     with placing.context(layout.workers.mesh):
-        shares = {k: model_copy.shares_of_loading(arrays.each[k]) for k in loaded}
-    shares = {k: share for k, share in shares.items() if share.of_array}
-    if not shares or not layout.exchange.keeps_model:
+        equal = {k: model_copy.shares_of_loading(arrays.each[k]) for k in loaded}
+    equal = {k: share for k, share in equal.items() if share.of_array}
+    if not equal or not layout.exchange.keeps_model:
         return arrays
-    return model_copy.follow(layout, arrays, shares)
+    return model_copy.follow(layout, arrays, equal)
 
 
 def _restarted(

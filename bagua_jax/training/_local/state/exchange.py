@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -13,7 +13,7 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
-from bagua_jax._internal import param_paths, precision
+from bagua_jax._internal import param_paths, precision, running_statistics
 from bagua_jax._internal.extra_args import accepting
 from bagua_jax._internal.jaxprs import rewriting
 from bagua_jax._internal.workarounds import differences
@@ -46,6 +46,7 @@ class Exchange:
         params: Any,
         specs: Sequence[P],
         peers: Workers,
+        averaged: Sequence[bool],
     ):
         """Infer the layout of the algorithm's state.
 
@@ -54,7 +55,9 @@ class Exchange:
             params: one worker's parameters, as ``jax.ShapeDtypeStruct``.
             specs: for each leaf, its spec over the devices of a worker.
             peers: see :func:`.algorithm_checks.peers`.
+            averaged: for each leaf, whether it is a statistic that has no such type.
         """
+        self._averaged = list(averaged)
         self._algorithm = accepting(algorithm)
         self._types, self._structure = jax.tree.flatten(params)
         self._inner = list(specs)
@@ -117,7 +120,7 @@ class Exchange:
 
     def on_peer(self, before: list, after: list, state: list) -> tuple[list, list]:
         """Compute :meth:`update` on one device, from its shards."""
-        with differences.simplified(), self._as_sharded():
+        with differences.simplified(), self._describing_params():
             moves = optax.tree.sub(after, before)
             differences.remember(moves, after, before)
             args = self._tree(moves), self.state(state), self._tree(before)
@@ -138,12 +141,15 @@ class Exchange:
     def _tree(self, params: Sequence[Any]) -> Any:
         return self._structure.unflatten(params)
 
-    def _as_sharded(self) -> contextlib.AbstractContextManager:
-        """Let norms and outer optimizers see whole parameters."""
-        paths = jax.tree.leaves_with_path(self._tree(self._types))
-        pairs = zip(paths, self._inner, strict=True)
-        specs = {path: spec for (path, _), spec in pairs}
-        return _whole_leaves.sharded_as(specs)
+    @contextlib.contextmanager
+    def _describing_params(self) -> Iterator[set[str]]:
+        """Tell the algorithm the parameters' shardings, and which are statistics."""
+        specs = dict(zip(trees.paths(self._structure), self._inner, strict=True))
+        with (
+            running_statistics.including(self._tree(self._types), self._averaged),
+            _whole_leaves.sharded_as(specs) as used,
+        ):
+            yield used
 
     def _infer_slots(self) -> None:
         """Read from JAX's types over which mesh axes each leaf of the state varies."""
@@ -155,7 +161,7 @@ class Exchange:
             algorithm_checks.require_weight_side_state(state, self.peers)
             while True:
                 before = _varying(state)
-                with self._as_sharded() as used:
+                with self._describing_params() as used:
                     updates, new = self._algorithm.update(params, state, params)
                 algorithm_checks.require_same_arrays(state, new)
                 state = new

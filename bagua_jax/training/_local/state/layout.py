@@ -21,7 +21,7 @@ from bagua_jax.training._local.analysis.ties import Ties
 from bagua_jax.training._local.analysis.tracing import Ordinary
 from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.checks import algorithm_checks
-from bagua_jax.training._local.state import by_node
+from bagua_jax.training._local.state import by_node, shares
 from bagua_jax.training._local.state.exchange import Exchange
 from bagua_jax.training._per_worker import home_mesh, meshes
 from bagua_jax.training.workers import Workers
@@ -150,16 +150,17 @@ class Layout:
 
     def _exchange(self, masters: Any, specs: list[P]) -> Exchange:
         workers, parts = self.workers, self.parts
+        averaged = [k in self.ties.averaged for k in self.params.indices]
         if not parts:
             peers = algorithm_checks.peers(self._algorithm, masters, specs, workers)
-            return Exchange(self._algorithm, masters, specs, peers)
+            return Exchange(self._algorithm, masters, specs, peers, averaged)
         local, shape = workers.axes[1], (workers.shape[0], 1)
         self.devices = by_node.divided(workers.mesh, local, parts, has_copies=True)
         self.host = by_node.divided(self.host, local, parts, has_copies=False)
         pairs = zip(jax.tree.leaves(masters), specs, strict=True)
         specs = [by_node.sharded(t.shape, s, workers.mesh, parts) for t, s in pairs]
         peers = Workers(shape, workers.axis_name, self.host)
-        return Exchange(self._algorithm, masters, specs, peers)
+        return Exchange(self._algorithm, masters, specs, peers, averaged)
 
     def once_per_node(self, host: Any) -> "Layout | None":
         """Return the layout of :mod:`.by_node` on a host, if there is such a one."""
@@ -361,6 +362,9 @@ class Layout:
             jnp.broadcast_to(jnp.array(x, t.dtype), (n,) * yes + t.shape)
             for x, t, yes in zip(arrays, self.ordinary.types, self.stacked, strict=True)
         ]
+        for k in self.ties.counters:
+            whole = jnp.array(arrays[k], each[k].dtype)
+            each[k] = shares.divided(whole, n, self.stacked[k])
         zeros = [jnp.zeros(each[k].shape, jnp.float32) for k in self.narrow]
         masters = [each[k] for k in self.ties.masters]
         return Arrays(
@@ -377,9 +381,19 @@ class Layout:
         ):
             for k in (p, *copies):
                 each[k] = complex_pairs.join(x, self.ordinary.types[k])
+        means = self.combined(each, self.workers.shape[0])
+        pairs = zip(means, self.ordinary.types, strict=True)
+        return [jnp.array(x, t.dtype) for x, t in pairs]
+
+    def combined(self, each: Sequence[Any], n: int) -> list:
+        """Return the mean of each array of n workers; of a counter, the total."""
         return [
-            jnp.array(mean(x) if yes else x, t.dtype)
-            for x, t, yes in zip(each, self.ordinary.types, self.stacked, strict=True)
+            shares.total(x, n, yes)
+            if k in self.ties.counters
+            else mean(x)
+            if yes
+            else x
+            for k, (x, yes) in enumerate(zip(each, self.stacked, strict=True))
         ]
 
     def _average_masters(self, arrays: Arrays) -> list:

@@ -1,17 +1,13 @@
 """Find the arrays that ``params=`` selects, and explain the usual mistakes."""
 
-import itertools
-from collections.abc import Collection
 from typing import Any
 
 import jax
-import optax
 
 from bagua_jax._internal import running_statistics, selecting, warning
 from bagua_jax.training._local.analysis import calling
 from bagua_jax.training._local.analysis.tracing import Ordinary
 from bagua_jax.training._local.arrays import objects, placing, trees
-from bagua_jax.training._local.checks import outer_step, selected
 from bagua_jax.training._local.state.layout import Layout
 
 
@@ -48,6 +44,31 @@ def find(params: Any, ordinary: Ordinary, inputs: tuple) -> selecting.Selection:
                 "as params=nnx.Param."
             )
         raise
+
+
+def personal(choose: Any, ordinary: Ordinary) -> set[int]:
+    """Return the arrays that the argument ``personal`` selects."""
+    if choose is None:
+        return set()
+    try:
+        return set(find(choose, ordinary, ()).indices)
+    except Exception as error:
+        error.add_note("local_training: this is personal=, which works like params=.")
+        raise
+
+
+def without(params: selecting.Selection, arrays: set[int]) -> selecting.Selection:
+    """Replace these arrays by ``None`` in the tree of the parameters."""
+    if arrays.isdisjoint(params.indices):
+        return params
+    kept = [None if k in arrays else k for k in params.indices]
+    indices, structure = jax.tree.flatten(params.structure.unflatten(kept))
+    if not indices:
+        raise ValueError(
+            "local_training: personal= must leave some arrays of params= to exchange, "
+            "but it selects all of them. Select only the layers that each worker keeps."
+        )
+    return selecting.Selection(tuple(indices), structure)
 
 
 def _only_arrays(tree: Any) -> Any:
@@ -87,45 +108,3 @@ def warn_of_negative_variances(layout: Layout, means: list) -> None:
                 "Leave them out with params=nnx.Param; average still takes their mean."
             )
             return
-
-
-def warn_of_outer_steps(
-    layout: Layout, algorithm: optax.GradientTransformation, averages: Collection[int]
-) -> None:
-    """Warn if the algorithm takes these arrays of the state for trained weights."""
-    params = layout.params.structure.unflatten(layout.pick(layout.ordinary.types))
-    # Algorithms only average typed statistics, and linen's have their own warning.
-    rows = zip(layout.params.indices, running_statistics.flags(params), strict=True)
-    untyped = {k for k, is_typed in rows if not is_typed} - {*_linen_statistics(layout)}
-    suspects = untyped & {*averages}
-    if suspects and any(map(trees.is_float, layout.types.exchange)):
-        flags = outer_step.find(algorithm, params, layout.workers)
-        found = itertools.compress(
-            layout.params.indices, flags or layout.exchange.copies
-        )
-        selected.warn_of_averages(layout.ordinary, [k for k in found if k in suspects])
-
-
-def warn_of_statistics(layout: Layout) -> None:
-    """Warn if the algorithm's outer model has statistics that it takes for weights."""
-    if found := _linen_statistics(layout):
-        warning.warn(
-            "local_training: params= selects running statistics, such as "
-            f"state{layout.ordinary.form.names()[found[0]]}. The algorithm treats them "
-            "as weights, so an outer step can make a variance negative, and "
-            "predictions NaN. Leave batch_stats out of params=; step.average still "
-            "averages them."
-        )
-
-
-def _linen_statistics(layout: Layout) -> list[int]:
-    """Return the arrays of linen's ``batch_stats`` that are in an outer model."""
-    ordinary = layout.ordinary
-    names = ordinary.form.names()
-    params = layout.params.structure.unflatten(layout.pick(ordinary.types))
-    rows = zip(layout.params.indices, running_statistics.flags(params), strict=True)
-    return [
-        k
-        for p, (k, is_typed) in enumerate(rows)
-        if "batch_stats" in names[k] and not is_typed and layout.exchange.copies[p]
-    ]

@@ -365,6 +365,7 @@ INTERNALS = {
         "training._local.analysis.uses",
         "training._local.worker",
         "training._per_worker.mistakes",
+        "training._per_worker.reductions",
         "training._per_worker.sample_weights",
         "wire._counters",
         "wire._flow",

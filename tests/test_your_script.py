@@ -2,7 +2,6 @@
 
 import functools
 import re
-import warnings
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -176,14 +175,6 @@ def unedited(optimizer: str, steps: int) -> Outcome:
     script = Script("jit", "", "gradient_allreduce()", optimizer)
     state = script.train(script.first, 0, steps)
     return Outcome(script.test_loss(state), script.count(state))
-
-
-@pytest.fixture(autouse=True)
-def reminders():
-    """Allow the reminder to use `unreplicate`, which cannot see that a script does."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*unreplicate")
-        yield
 
 
 def test_the_table_has_thirty_cells_and_uses_every_edit():

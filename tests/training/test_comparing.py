@@ -351,7 +351,7 @@ def test_the_arrays_that_suffer_most_are_listed_with_their_errors_and_zeros():
     def loss_fn(p, x):
         return sum(jnp.mean(x[name] @ p[name]) for name in scales)
 
-    exchange = bagua_jax.algorithms.bytegrad(axis_name="workers")
+    exchange = bagua_jax.algorithms.bytegrad(axis_name="workers", block=None)
     plain = jax.jit(jax.value_and_grad(loss_fn))
     new = jax.jit(
         bagua_jax.value_and_grad(loss_fn, Workers.simulate(1), exchange=exchange)

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
+from jax.core import Tracer
 
 from bagua_jax._internal import replication
 from bagua_jax._internal.jaxprs import flow, forms, kinds
@@ -37,7 +38,7 @@ def _axes(tracer: Any, marks: dict[int, Sequence[_Mark]]) -> Iterator[str]:
     pending, seen = [tracer], set()
     while pending:
         x = pending.pop()
-        eqn = getattr(x, "parent", None) if isinstance(x, jax.core.Tracer) else None
+        eqn = getattr(x, "parent", None) if isinstance(x, Tracer) else None
         if id(x) in seen or not hasattr(eqn, "in_tracers"):
             continue
         seen.add(id(x))

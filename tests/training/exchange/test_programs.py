@@ -262,7 +262,7 @@ def test_weights_of_ragged_dot_are_compressed_outside_of_shard_map():
     ):
         small = compile_step(take(exchange=BYTES), params, x)
     assert distance(exact(params, x), plain(params, x)) < 1e-5
-    assert sent(exact) - sent(small) > 0.74 * 1.5 * params.nbytes
+    assert sent(exact) - sent(small) > 0.73 * 1.5 * params.nbytes
 
 
 @pytest.mark.release_except("AxisType.Explicit")

@@ -50,7 +50,6 @@ from bagua_jax.compressors import Compressor, compatibility, identity
 from bagua_jax.compressors._decoders import is_cast
 from bagua_jax.compressors._sparse import Scatter, residual
 from bagua_jax.compressors.compatibility import Plan, is_stateful
-from bagua_jax.compressors.compatibility import choose_plan as choose_plan
 from bagua_jax.error_feedback import ErrorFeedback, Memory, OwnParts
 from bagua_jax.primitives import AxisName, Errors, _casts, _owned
 from bagua_jax.primitives._encoding import encoded

@@ -91,10 +91,10 @@ def audit(
     Returns:
         A report to print, with the fields ``plain_bytes``, ``new_bytes``,
         ``plain_memory``, ``new_memory``, ``uncompressed_bytes``, ``largest``,
-        ``assumptions``, ``axes`` (name -> plain and new bytes) and ``times``. With a
-        cluster, ``times`` has ``gain``, ``pays_below`` (Gbit/s per GPU), ``xla_flags``,
-        ``doubts`` (the reasons to give no advice), and ``plain`` and ``new``, each with
-        ``seconds``, ``waiting`` and ``memory``.
+        ``assumptions``, ``axes`` (name -> plain and new bytes), ``times`` and
+        ``frozen_bytes``. With a cluster, ``times`` has ``gain``, ``pays_below`` (Gbit/s
+        per GPU), ``xla_flags``, ``doubts`` (the reasons to give no advice), and
+        ``plain`` and ``new``, each with ``seconds``, ``waiting`` and ``memory``.
 
     Raises:
         TypeError: if a step is not a program, or is compiled already although there is
@@ -143,22 +143,17 @@ def audit(
             f"the cards reach their rate, as with RoCE; NCCL's TCP sockets fill only "
             f"{limit / GBIT:.0f} Gbit/s of a card"
         )
-    timed = report._replace(assumptions=tuple(dict.fromkeys(assumed)), times=times)
-    vars(timed).update(vars(report))
-    return timed
+    return report._replace(assumptions=tuple(dict.fromkeys(assumed)), times=times)
 
 
-class _Times(NamedTuple):
+class Times(NamedTuple):
+    """The predicted times of two steps on a cluster."""
+
     cluster: Cluster
     plain: Step
     new: Step
     pays_below: float  # Gbit/s per GPU; 0 if no slower link helps; inf for all links
-
-
-class Times(_Times):
-    """The predicted times of two steps on a cluster."""
-
-    links: Constants | None = None  # as XLA was told; no field, so the length stays
+    links: Constants | None = None  # as XLA was told
 
     @property
     def xla_flags(self) -> dict[str, str]:
@@ -277,9 +272,7 @@ def _times(
         flags = min(known[1], key=lambda step: step.at(gbit)).flags
         known[1].append(compile(1, there, flags)[0])
         below = _pays_below(known[0], known[1], plain.gbit)
-    times = Times(cluster, plain, new, below)
-    times.links = constants
-    return times, [first, second]
+    return Times(cluster, plain, new, below, constants), [first, second]
 
 
 def _pays_below(plain: Sequence[Step], new: Sequence[Step], gbit: float) -> float:

@@ -27,17 +27,7 @@ from bagua_jax.theory.problems import Quadratic
 __all__ = ["COVERED", "Prediction", "Trajectory", "predict", "trajectory"]
 
 
-class _Fields(NamedTuple):
-    rate: float
-    floor: float
-    consensus: float
-    largest_learning_rate: float
-    bytes_per_step: float
-    steps_to_target: float | None = None
-    bytes_to_target: float | None = None
-
-
-class Prediction(_Fields):  # unlike a named tuple, its subclass takes attributes
+class Prediction(NamedTuple):
     r"""The behaviour of an algorithm on a quadratic.
 
     Each field is a number, or an array if :func:`predict` was given arrays.
@@ -56,38 +46,23 @@ class Prediction(_Fields):  # unlike a named tuple, its subclass takes attribute
         steps_to_target: steps until the error is at most the target; infinite if the
             target is never reached; ``None`` without a target.
         bytes_to_target: bytes that a worker sends in these steps.
+        gap: limit of :math:`E f(\bar x) - f^\star`, at the moment of ``floor``. Here f
+            is the workers' mean loss, and :math:`\bar x` their mean model.
+        gradient_norm_sq: limit of :math:`E\|\nabla f(\bar x)\|^2`, like ``gap``.
+        standard_error: that of each field, if this is an estimate from samples of
+            random steps; ``None`` if it is exact.
     """
 
-    _of_loss = math.nan, math.nan
-
-    @property
-    def gap(self) -> float:
-        r"""The limit of :math:`E f(\bar x) - f^\star`, at the moment of ``floor``.
-
-        Here f is the workers' mean loss, and :math:`\bar x` their mean model. It is no
-        field of the tuple, so a copy by ``_replace`` has NaN.
-        """
-        return self._of_loss[0]
-
-    @property
-    def gradient_norm_sq(self) -> float:
-        r"""The limit of :math:`E\|\nabla f(\bar x)\|^2`, like :attr:`gap`."""
-        return self._of_loss[1]
-
-    @property
-    def standard_error(self) -> "Prediction | None":
-        """The standard error of each field from samples; ``None`` without samples."""
-        return getattr(self, "_standard_error", None)
-
-
-class _Estimate(Prediction):
-    """A prediction from samples of random steps."""
-
-    _standard_error: Prediction | None = None
-
-    def __repr__(self) -> str:
-        values, errors = Prediction(*self), self._standard_error
-        return f"estimated {values!r} with the standard errors {errors!r}"
+    rate: float
+    floor: float
+    consensus: float
+    largest_learning_rate: float
+    bytes_per_step: float
+    steps_to_target: float | None = None
+    bytes_to_target: float | None = None
+    gap: float = math.nan
+    gradient_norm_sq: float = math.nan
+    standard_error: "Prediction | None" = None
 
 
 class Trajectory(list[tuple[int, moments.Energies]]):
@@ -260,20 +235,18 @@ def predict(
         )
     values, errors = zip(*(found[pair] for pair in pairs), strict=True)
 
-    def stacked(kind: type, rows: Any) -> Any:
+    def stacked(rows: Any) -> Prediction:
         both = zip(rows, values, strict=True)
         each = [_prediction(row[:6], v[4], target) for row, v in both]
-        result = kind(*_stack_results(each, shape))
         of_loss = _of_loss(problem, np.array([row[6:] for row in rows]), shape)
-        result._of_loss = of_loss if shape else tuple(map(float, of_loss))
-        return result
+        gap, gradient = of_loss if shape else map(float, of_loss)
+        result = Prediction(*_stack_results(each, shape))
+        return result._replace(gap=gap, gradient_norm_sq=gradient)
 
     if all(e is None for e in errors):
-        return stacked(Prediction, values)
-    estimate = stacked(_Estimate, values)
+        return stacked(values)
     errors = [np.zeros(8) if e is None else e for e in errors]
-    estimate._standard_error = stacked(Prediction, errors)
-    return estimate
+    return stacked(values)._replace(standard_error=stacked(errors))
 
 
 def _closed(
@@ -318,7 +291,7 @@ def _prediction(values: Any, bytes_per_step: float, target: float | None) -> Pre
         return Prediction(*fields)
     steps = int(steps) if float(steps).is_integer() else steps
     sent = steps * float(bytes_per_step) if steps else 0.0
-    return Prediction._make([*fields, steps, sent])
+    return Prediction(*fields)._replace(steps_to_target=steps, bytes_to_target=sent)
 
 
 def trajectory(

@@ -56,7 +56,9 @@ class Uncompressed(NamedTuple):
         return "\n  ".join(lines)
 
 
-class _Audit(NamedTuple):
+class Audit(NamedTuple):
+    """The result of :func:`bagua_jax.audit`. Bytes are per worker and step."""
+
     plain_bytes: float
     new_bytes: float
     plain_memory: int | None  # temporary bytes per device; None if it is unknown
@@ -66,12 +68,7 @@ class _Audit(NamedTuple):
     assumptions: tuple[str, ...]  # about branches and loops whose weights are unknown
     axes: Mapping[str, tuple[float, float]] = {}  # plain and new bytes along each axis
     times: Any = None  # predicted for a cluster; see planning._audit.Times
-
-
-class Audit(_Audit):
-    """The result of :func:`bagua_jax.audit`. Bytes are per worker and step."""
-
-    _frozen: float = 0  # bytes that stay unchanged; no field, so the length stays
+    frozen_bytes: float = 0  # of the state, which the plain step returns unchanged
 
     def __str__(self) -> str:
         """Return the report."""
@@ -102,12 +99,12 @@ class Audit(_Audit):
         if replaced <= 0:
             return []
         share = (self.new_bytes - self.uncompressed_bytes) / replaced
-        has_frozen = self._frozen > _LARGE * replaced
+        has_frozen = self.frozen_bytes > _LARGE * replaced
         if share <= 1 / _EXACT and not (has_frozen and _PROMISED < share < _EXACT):
             return []
         found = f"the exchange sends {share:.2f}x the bytes that it replaces"
         if has_frozen:
-            found += f", and {self._frozen:,.0f} bytes of the state never change"
+            found += f", and {self.frozen_bytes:,.0f} bytes of the state never change"
         return [
             found,
             "  If the optimizer discards the gradients of frozen parameters, an "
@@ -143,7 +140,7 @@ def compare_bytes(
     lines = sorted(map(_added_up, by_line.values()), reverse=True)
     large = [x for x in lines if x.bytes_sent >= _LARGE * new_bytes]
     total = math.fsum(x.bytes_sent for x in lines)
-    report = Audit(
+    return Audit(
         plain_bytes,
         new_bytes,
         plain_memory,
@@ -152,9 +149,8 @@ def compare_bytes(
         tuple(large[:top]),
         tuple(dict.fromkeys(weights.assumptions)),
         {name: (x, after[name]) for name, x in before.items() if name in after},
+        frozen_bytes=_unchanged_bytes(plain_text),
     )
-    report._frozen = _unchanged_bytes(plain_text)
-    return report
 
 
 def assumed_count(compiled: Any) -> WireCount:

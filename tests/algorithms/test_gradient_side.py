@@ -14,8 +14,8 @@ from stepping import (
 
 from bagua_jax import Workers, compressors, wire
 from bagua_jax import algorithms as alg
-from bagua_jax.averaging import choose_plan
 from bagua_jax.compressors import cast, identity, minmax_uint8, qsgd, randk, sign, topk
+from bagua_jax.compressors.compatibility import choose_plan
 
 N = 4
 

@@ -2,7 +2,7 @@
 
 ``python tests/compatibility/record.py COMMIT`` writes a folder next to this file:
 ``shown.txt`` and ``reference.txt`` hold the names, which older folders then lose,
-``objects.pickle`` objects that programs may have stored,
+``objects.pickle`` and ``results.pickle`` objects that programs may have stored,
 ``states.msgpack.xz`` and ``bfloat16.msgpack.xz`` the states of its algorithms,
 ``structures.json.xz`` their structures and bytes in three dtypes, ``doors.msgpack.xz``
 the states of ``exchange_state`` and ``local_training``, ``folders.json`` the names of
@@ -48,6 +48,39 @@ def objects() -> dict[str, Any]:
         "network": network.Network(np.zeros((2, 2)), np.ones((2, 2)), np.arange(2)),
         "problem": theory.quadratic(4, [1.0]),
         "topology": topologies.ring(4),
+    }
+
+
+def results() -> dict[str, Any]:
+    """Return results of the kinds that notebooks keep as pickles."""
+    import jax
+    import optax
+
+    import bagua_jax
+    from bagua_jax import planning, theory
+    from bagua_jax.planning._audit import Times
+
+    def make(rate):
+        def update(gradient, key, params):  # each worker takes part at random
+            key, now = jax.random.split(key)
+            chosen = jax.random.bernoulli(now, shape=(4,))[
+                jax.lax.axis_index("workers")
+            ]
+            return -rate * jax.lax.pmean(chosen * gradient, "workers"), key
+
+        return optax.GradientTransformation(lambda _: jax.random.key(0), update)
+
+    problem = theory.quadratic(4, [1.0], sigma=1.0)
+    exact = theory.predict("gradient_allreduce", problem, learning_rate=0.5)
+    estimate = theory.predict(make, problem, learning_rate=0.5)
+    step = jax.jit(lambda frozen, x: (frozen, 2 * x)).lower(*[np.ones(64, "f4")] * 2)
+    # Real steps would need the compiler for GPUs.
+    times = Times(None, None, None, 0.0, planning.Constants(50))
+    return {
+        "exact": [exact, exact],
+        "estimate": estimate,
+        "audit": bagua_jax.audit(step, step),
+        "times": times,
     }
 
 
@@ -105,6 +138,7 @@ if __name__ == "__main__":
         folder = Path(sys.argv[2])
         importlib.import_module("manual_names").record(folder, Path.cwd())
         (folder / "objects.pickle").write_bytes(pickle.dumps(objects()))
+        (folder / "results.pickle").write_bytes(pickle.dumps(results()))
         record_states(folder)
         folder_names = importlib.import_module("folder_names")
         folder_names.record(folder / folder_names.FILE)

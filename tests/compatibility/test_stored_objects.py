@@ -16,10 +16,11 @@ from compatibility import states
 from flax.training import train_state
 from releases import FORMATS
 
-from bagua_jax import algorithms, network, saving
+from bagua_jax import algorithms, network, planning, saving
 from bagua_jax._internal.old_versions import pickles
 from bagua_jax.algorithms.diloco import DiLoCoState
 from bagua_jax.experiments.config import catalog
+from bagua_jax.testing import algorithms as checks
 
 pytestmark = pytest.mark.quick
 
@@ -36,6 +37,40 @@ def test_objects_pickled_by_released_versions_can_be_used(release):
     assert found["problem"].n == 4
     labels = [run.label for run in catalog.resolve(found["config"])]
     assert "bytegrad" in labels
+
+
+@pytest.mark.parametrize(
+    "file", sorted(FOLDER.glob("*/results.pickle")), ids=lambda x: x.parent.name
+)
+def test_pickled_results_have_all_their_numbers(file):
+    found = saving.upgrade(file)
+    exact, again = found["exact"]
+    # The mean of four gradients has the variance 1/4, so E x^2 = 1/4 (E x^2 + 1/4).
+    assert (exact.floor, exact.gap) == pytest.approx((1 / 12, 1 / 24))
+    assert again is exact and exact.standard_error is None
+    estimate = found["estimate"]
+    assert estimate.gap == pytest.approx(estimate.floor / 2)
+    assert 0 < estimate.standard_error.gap < estimate.gap / 4
+    assert found["audit"].frozen_bytes == 4 * 64
+    assert found["times"].links == planning.Constants(50)
+
+
+@pytest.mark.parametrize("release", ["a28c45ab", "7a456a10"])
+def test_the_manual_opens_a_file_of_equinox(release, tmp_path):
+    eqx = pytest.importorskip("equinox")
+    page = (FOLDER.parents[1] / "docs/upgrading.md").read_text("utf-8")
+    exec(page.split("```python")[1].split("```")[0], scope := {})
+    run = states.read(FOLDER / release / "states.msgpack.xz")["powersgd"]
+    case = states.case_of("powersgd", run.options)
+    like = jax.eval_shape(checks.training(states.WORKERS, case, states.start).init)
+    eqx.tree_serialise_leaves(
+        tmp_path / "a.eqx", jax.tree.leaves(saving.upgrade(run.pickle))
+    )
+    found = saving.upgrade(scope["leaves_of"](tmp_path / "a.eqx"), like)
+    kept = {path: x for path, x in run.state.items() if x.size}
+    assert len(kept) > 5
+    for path, x in kept.items():
+        np.testing.assert_array_equal(states.by_path(found)[path], x)
 
 
 def test_upgrade_takes_leaves_by_position_and_shapes_as_the_template():

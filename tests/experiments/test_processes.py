@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 
 from bagua_jax import processes
+from bagua_jax._internal.system.children import free_addresses
 from bagua_jax.experiments.runs._processes import supervise
 from bagua_jax.processes import addresses
 
@@ -305,7 +306,7 @@ except ValueError as error:
 
 def join_three(*others: tuple[str, str, Path]) -> list[str]:
     """Join three processes; the last has the given steps, JAX version and sources."""
-    port = supervise.free_addresses(1)[0].rpartition(":")[2]
+    port = free_addresses(1)[0].rpartition(":")[2]
     own = ("20", "", Path(__file__).parents[2])
     ran = []
     for index, (steps, version, tree) in enumerate([own, own, *others]):
@@ -369,7 +370,7 @@ def test_a_failing_process_exits_even_if_its_log_is_on_a_full_disk(error, status
 
     A normal exit would wait for the other process.
     """
-    port = supervise.free_addresses(1)[0].rpartition(":")[2]
+    port = free_addresses(1)[0].rpartition(":")[2]
     words = [sys.executable, "-c", FAILS]
     with open("/dev/full", "w") as full:
         first = subprocess.Popen([*words, "0", port, error])

@@ -14,6 +14,7 @@ from bagua_jax import Workers
 from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments.config import ConfigError, catalog, optimizers
 from bagua_jax.experiments.runs._training import member, program, train
+from bagua_jax.experiments.runs._training.gradients import gradient
 from bagua_jax.experiments.tasks.data import Shards, shard
 
 pytestmark = pytest.mark.quick
@@ -193,7 +194,7 @@ def test_loss_and_gradient_are_means_over_the_samples_of_all_workers(accumulate)
     run = resolved(accumulate=accumulate, batch_size=8 // accumulate)
     workers = Workers.devices(N)
     own = lambda loss: bagua_jax.value_and_grad(loss, workers.axis_name)  # noqa: E731
-    take = program.gradient(run, task, own, workers.axis_name)
+    take = gradient(run, task, own, workers.axis_name)
     batch = {"x": x, "length": length}
     losses, grads = workers.spmd(take, in_specs=(P(), workers.spec))(
         jnp.ones([]), batch
@@ -202,7 +203,7 @@ def test_loss_and_gradient_are_means_over_the_samples_of_all_workers(accumulate)
     np.testing.assert_allclose(
         losses.mean(), np.mean((1 - x[real]) ** 2) / 2, rtol=1e-5
     )
-    alone = program.gradient(run, task, jax.value_and_grad)
+    alone = gradient(run, task, jax.value_and_grad)
     found = alone(jnp.ones([]), jax.tree.map(lambda x: jnp.asarray(x[1]), batch))[1]
     np.testing.assert_allclose(found, 1 - x[1][real[1]].mean(), rtol=1e-5)
 

@@ -133,8 +133,7 @@ def test_the_printed_flags_give_the_schedule_that_was_timed(compiler):
     lowered = steps()[1].lower(lowering_platforms=("cuda",))
     links = planning.Constants.of(network.load("10gbit", 8, per_node=4, gpu="h100"))
     step, compiled = _steps.predict(lowered, CLUSTER, links, "pipelined")
-    times = _audit.Times(CLUSTER, step, step, 0)
-    times.links = links
+    times = _audit.Times(CLUSTER, step, step, 0, links)
     (flags,) = re.findall(r'XLA_FLAGS="(.*)"', str(times))
     request, program, _ = compiling._describe(lowered, CLUSTER, None, None)
     flags = [*flags.split(), *request["flags"][1:]]  # these only write the schedule

@@ -224,7 +224,7 @@ def test_random_steps_are_estimated_with_an_error():
     right = recursion.rate(0.1), *errors[-1], recursion.largest_learning_rate()
     for value, error, due in zip(found, found.standard_error, right, strict=False):
         assert abs(value - due) < 4 * error < 0.1 * due
-    assert len(found) == 7 and "estimated" in repr(found)
+    assert "standard_error=Prediction(" in repr(found)
     assert pickle.loads(pickle.dumps(found)).standard_error == found.standard_error
     path = theory.trajectory(random_pairs, PROBLEM, steps=30, **GIVEN)
     assert (abs(path.total - errors[:31, 0]) <= 4 * path.standard_error + 1e-9).all()

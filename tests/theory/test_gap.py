@@ -60,8 +60,8 @@ def test_predictions_have_the_gap_of_numpy(h):
     )
     np.testing.assert_allclose(limit.gap, [due[-1, 0], np.inf])
     np.testing.assert_allclose(limit.gradient_norm_sq, [due[-1, 1], np.inf])
-    assert type(limit) is theory.Prediction and len(limit) == 7
-    assert repr(limit).startswith("Prediction(rate=") and "gap" not in repr(limit)
+    assert type(limit) is theory.Prediction and "gap=" in repr(limit)
+    assert limit._replace(rate=0)._asdict()["gap"] is limit.gap
 
 
 @pytest.mark.release

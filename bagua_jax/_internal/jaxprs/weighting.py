@@ -1,4 +1,4 @@
-"""Weight the means of code that takes no weight, as version 0.7 promised it."""
+"""Weight the means of code that takes no weight."""
 
 import contextlib
 import functools

@@ -32,8 +32,19 @@ MODULES: Mapping[str, str] = {
 }
 """The old and the new path in ``bagua_jax`` of each module with classes of data."""
 
-NAMES: Mapping[tuple[str, str], str] = {("bagua_jax.buckets", "Plan"): "Layout"}
+NAMES: Mapping[tuple[str, str], str] = {
+    ("bagua_jax.buckets", "Plan"): "Layout",
+    ("bagua_jax.theory.predict", "_Estimate"): "Prediction",
+}
 """The new name of each renamed class."""
+
+ATTRIBUTES: Mapping[str, tuple[str, ...]] = {
+    "_frozen": ("frozen_bytes",),
+    "_of_loss": ("gap", "gradient_norm_sq"),
+    "_standard_error": ("standard_error",),
+    "links": ("links",),
+}
+"""The fields of ``Audit``, ``Prediction`` and ``Times`` that an attribute once held."""
 
 
 class Lost:
@@ -72,9 +83,16 @@ def _is_ours(module: str) -> bool:
     return module.partition(".")[0] == "bagua_jax"
 
 
+def _is_our_plain_tuple(thing: Any) -> bool:
+    """Return whether this is a named tuple of this package that takes no attributes."""
+    is_plain = isinstance(thing, tuple) and not hasattr(thing, "__dict__")
+    return is_plain and _is_ours(type(thing).__module__)
+
+
 # Only the unpickler that is written in Python lets a subclass change its steps.
 class _Unpickler(pickle._Unpickler):
     stack: list[Any]
+    memo: dict[int, Any]
 
     def __init__(self, file: IO[bytes]):
         super().__init__(file)
@@ -126,11 +144,25 @@ class _Unpickler(pickle._Unpickler):
         if isinstance(self.stack[-2], Lost):
             self.stack.pop()
             return
+        if _is_our_plain_tuple(self.stack[-2]):
+            self._fill_fields(self.stack.pop())
+            return
         pickle._Unpickler.dispatch[pickle.BUILD[0]](self)
         made = self.stack[-1]
         if type(made).__name__ == "AlgorithmConfig" and _is_ours(type(made).__module__):
             arguments = renamed_arguments.translate(made.name, made.arguments)
             object.__setattr__(made, "arguments", arguments)
+
+    def _fill_fields(self, attributes: Mapping[str, Any]) -> None:
+        """Replace the last tuple by one that has its stored attributes as fields."""
+        fields = {}
+        for attribute, value in attributes.items():
+            names = ATTRIBUTES[attribute]
+            fields.update(zip(names, value if names[1:] else [value], strict=True))
+        old = self.stack.pop()
+        new = old._replace(**fields)
+        self.memo.update({key: new for key, x in self.memo.items() if x is old})
+        self.stack.append(new)
 
     dispatch: ClassVar = pickle._Unpickler.dispatch | {  # pyright: ignore
         pickle.REDUCE[0]: _call,

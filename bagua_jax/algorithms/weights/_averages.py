@@ -64,7 +64,7 @@ def with_exact_statistics(
     """Average each ``nnx.BatchStat`` without compression, in one more collective.
 
     A compressor's error can make a variance negative. The statistics also stay in the
-    compressed message, because the layout of its state is promised.
+    compressed message, so that the layout of its state does not depend on them.
     """
     exact = averaging(caller, None, axis_name, aggregator=aggregator)
 

@@ -7,8 +7,7 @@ from typing import Any
 
 from bagua_jax.experiments._estimates import advice, baseline, gpu_memory, losses
 from bagua_jax.experiments._estimates.advice import Question, Row
-from bagua_jax.experiments._reports.report import human_bytes
-from bagua_jax.experiments._reports.terminal import Table
+from bagua_jax.experiments._reports.terminal import Table, human_bytes
 from bagua_jax.experiments._reports.time_and_bytes import hosts
 from bagua_jax.network import GBIT
 

@@ -4,8 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from bagua_jax import compressors, network
 from bagua_jax.compressors import Compressor
-from bagua_jax.experiments._reports.report import human_bytes
-from bagua_jax.experiments._reports.terminal import Table
+from bagua_jax.experiments._reports.terminal import Table, human_bytes
 
 CODECS: Sequence[Callable[[], Compressor]] = (
     compressors.minmax_uint8,

@@ -13,8 +13,7 @@ from bagua_jax.experiments._data import inputs
 from bagua_jax.experiments._estimates import baseline
 from bagua_jax.experiments._estimates.lowering import Place, lower_each
 from bagua_jax.experiments._reports.drawing.figures import drawable, styled, subplots
-from bagua_jax.experiments._reports.report import human_bytes
-from bagua_jax.experiments._reports.terminal import Table
+from bagua_jax.experiments._reports.terminal import Table, human_bytes
 from bagua_jax.experiments.config import ExperimentConfig, Run
 from bagua_jax.network import Network, communication_time
 from bagua_jax.planning import Cluster, Plan

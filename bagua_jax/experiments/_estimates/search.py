@@ -39,8 +39,10 @@ from bagua_jax.experiments.runs._accounting import (
     messages,
     totals,
 )
+from bagua_jax.experiments.runs._accounting.counting import wire_facts
 from bagua_jax.experiments.runs._training import background
-from bagua_jax.experiments.runs._training.program import build, gradient, wire_facts
+from bagua_jax.experiments.runs._training.gradients import gradient
+from bagua_jax.experiments.runs._training.program import build
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks import Data, Task
 from bagua_jax.network import Network

@@ -18,8 +18,7 @@ from bagua_jax.experiments._estimates.search import (
 from bagua_jax.experiments._reports.drawing import colors, figures
 from bagua_jax.experiments._reports.drawing.figures import drawable
 from bagua_jax.experiments._reports.quality.curves import words
-from bagua_jax.experiments._reports.report import human_bytes
-from bagua_jax.experiments._reports.terminal import Table
+from bagua_jax.experiments._reports.terminal import Table, human_bytes
 
 EXACT = "gradient_allreduce"
 

@@ -10,7 +10,7 @@ from bagua_jax import planning, wire
 from bagua_jax.experiments._estimates.lowering import Place, lower_each
 from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments.config import ExperimentConfig, Run
-from bagua_jax.experiments.runs._training.program import warmup_steps
+from bagua_jax.experiments.runs._accounting.counting import warmup_steps
 
 
 class Sent(NamedTuple):

@@ -33,7 +33,6 @@ from bagua_jax.experiments._reports.settings.seeds import (
 )
 from bagua_jax.experiments._reports.tables import columns, result_tables
 from bagua_jax.experiments._reports.terminal import Table
-from bagua_jax.experiments._reports.terminal import human_bytes as human_bytes
 from bagua_jax.experiments._reports.time_and_bytes import clock as clocks
 from bagua_jax.experiments._reports.time_and_bytes import (
     origins,

@@ -17,11 +17,11 @@ import numpy as np
 
 from bagua_jax import network, wire
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments._reports.quality.curves import cumulative
-from bagua_jax.experiments._reports.report import human_bytes
+from bagua_jax.experiments._reports.terminal import human_bytes
 from bagua_jax.experiments.config import catalog, sweep
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._accounting import messages
+from bagua_jax.experiments.runs._accounting.base import cumulative
 from bagua_jax.experiments.runs._training import devices
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.studies import _untuned, articles
@@ -93,7 +93,7 @@ def step_seconds(run: Finished, there: Network) -> dict[str, float]:
     overlap with compute.
 
     Returns:
-        Seconds per step during and after the warm-up, for :func:`curves.cumulative`.
+        Seconds per step during and after the warm-up, for :func:`cumulative`.
     """
     facts, prefix = run.summary["wire"], "algorithm."
     scale = SCALE * _KJV_PARAMETERS / facts.get("parameters", _KJV_PARAMETERS)

@@ -8,7 +8,7 @@ from bagua_jax.experiments.tasks.data import Data
 
 
 class _Owned(Data):
-    """Data with owners. They are an attribute, because ``Data`` keeps its length."""
+    """Data with owners. They are no field, so that other samples lose them."""
 
     owners: np.ndarray | None = None
 

@@ -54,7 +54,7 @@ class Samples:
 
 
 class _Encoded(Data):
-    """Scaled data. The encoding is an attribute, as ``Data`` keeps its length."""
+    """Scaled data. The encoding is no field, so that ``_replace`` drops it."""
 
     encoding: Encoding | None = None
 

@@ -6,7 +6,7 @@ from bagua_jax.experiments.tasks.data import Data
 
 
 class _Text(Data):
-    """Data with tokens. They are an attribute, because ``Data`` keeps its length."""
+    """Data with tokens. They are no field, so that ``_replace`` drops them."""
 
     tokens: int | np.ndarray | None = None
 

@@ -5,7 +5,7 @@ from typing import Any, Literal, NamedTuple
 
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.algorithms.sparse_loco import sparse_exchange
-from bagua_jax.averaging import choose_plan
+from bagua_jax.compressors.compatibility import choose_plan
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.config.messages import (
     ConfigError,

@@ -1,4 +1,4 @@
-"""Run an algorithm without ``client`` under ``local_epochs``, as version 0.7 did.
+"""Run an algorithm without ``client`` under ``local_epochs``.
 
 Its ``local_steps`` stands for each client's own number. Its counter rests within a
 round, and its sums over the cohort are weighted. What these rules would get wrong is

@@ -70,7 +70,7 @@ def method_of(roles: Roles, task: Task, shape: Shape) -> Method:
     try:
         return with_client(roles, task)
     except ConfigError:
-        if not shape.is_bare:  # released versions adapted every wrapper
+        if not shape.is_bare:  # its wrapper may be what fails
             with contextlib.suppress(ConfigError):
                 return Adapter(roles, task)
         raise

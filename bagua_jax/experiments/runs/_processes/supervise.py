@@ -31,7 +31,6 @@ from bagua_jax._internal.system.children import (
     describe_exit,
     kill_group,
 )
-from bagua_jax._internal.system.children import free_addresses as free_addresses
 from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._processes import slurm

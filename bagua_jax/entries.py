@@ -6,7 +6,7 @@ from typing import Any, Literal, NamedTuple, TypeVar, cast, get_args
 
 import optax
 
-from bagua_jax import _docstrings, traffic
+from bagua_jax import _docstrings, _guard, traffic
 from bagua_jax._internal import arguments, in_optax
 from bagua_jax.traffic import Sends
 
@@ -317,7 +317,8 @@ def algorithm(
         return found if found and found.steps else None
 
     def register(factory: Factory) -> Factory:
-        fitted = in_optax.fitted(factory, placement, takes_updates)
+        guard = _guard.for_placement
+        fitted = in_optax.fitted(factory, placement, takes_updates, guard)
         factory = cast(Factory, fitted)
         entry = Entry(factory, placement, family, late=late_or_none, by_leaf=by_leaf)
         declared = _Declared(

@@ -196,15 +196,21 @@ def leaf_types(tree: Any, axis_name: AxisName) -> list[Any]:
         not track types over axes other than the workers' (``shard_map`` with
         ``check_vma=False``), the key is the index of the leaf instead.
     """
-    leaves, mesh = jax.tree.leaves(tree), jax.sharding.get_abstract_mesh()
+    leaves = jax.tree.leaves(tree)
+    if has_untyped_axes(axis_name):
+        return list(range(len(leaves)))
+    return [varying_axes(leaf) for leaf in leaves]
+
+
+def has_untyped_axes(axis_name: AxisName) -> bool:
+    """Return whether values may vary over a further axis that their types lack."""
+    mesh = jax.sharding.get_abstract_mesh()
     others = tuple(
         axis
         for axis in manual_axes()
         if axis not in axis_names(axis_name) and mesh.shape[axis] > 1
     )
-    if not is_typed(others):
-        return list(range(len(leaves)))
-    return [varying_axes(leaf) for leaf in leaves]
+    return not is_typed(others)
 
 
 def worker_local(tree: Any, axis_name: AxisName) -> Any:

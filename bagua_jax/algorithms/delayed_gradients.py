@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from bagua_jax import branches, buckets, primitives
+from bagua_jax import _guard, branches, buckets, primitives
 from bagua_jax._internal import checks, precision
 from bagua_jax._internal.arguments import require_static
 from bagua_jax.algorithms import gradients
@@ -136,7 +136,8 @@ def delayed_gradients(
             count, pending[1:]
         )
 
-    return gradients.transform(caller, init, step, axis_name, bucket_bytes)
+    tx = gradients.transform(caller, init, step, axis_name, bucket_bytes)
+    return _guard.unguarded(tx)  # a NaN leaves the queue when it is due
 
 
 def _require_columns(trace: np.ndarray, n: int, axis_name: AxisName) -> None:

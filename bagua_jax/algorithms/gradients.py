@@ -5,7 +5,7 @@ from typing import Any
 
 import optax
 
-from bagua_jax import buckets
+from bagua_jax import _guard, buckets
 from bagua_jax._internal import checks
 from bagua_jax._internal.extra_args import given_to
 from bagua_jax.algorithms import _client
@@ -24,6 +24,9 @@ def transform(
     seed: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Make an optax transform from an algorithm's step on each worker's gradient.
+
+    If the updates are not finite, the state keeps its old arrays; counters and keys
+    advance. This costs no message, because the updates are equal on all workers.
 
     Args:
         caller: the algorithm, named in errors.
@@ -52,13 +55,13 @@ def transform(
         return optax.tree.cast_like(new_updates, updates), state
 
     tx = optax.GradientTransformationExtraArgs(init_fn, update_fn)
-    if not _client.is_asked_by(step, positional=4):
-        return tx
-    rounds = _client.Rounds(
-        axis_name=axis_name,
-        bucket_bytes=bucket_bytes,
-        local_steps=1,
-        counter=None,
-        seed=seed,
-    )
-    return _client.supplying(tx, caller, rounds)
+    if _client.is_asked_by(step, positional=4):
+        rounds = _client.Rounds(
+            axis_name=axis_name,
+            bucket_bytes=bucket_bytes,
+            local_steps=1,
+            counter=None,
+            seed=seed,
+        )
+        tx = _client.supplying(tx, caller, rounds)
+    return tx._replace(update=_guard.guarded(tx.update, axis_name))

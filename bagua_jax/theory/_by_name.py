@@ -6,7 +6,7 @@ from typing import Any
 
 import optax
 
-from bagua_jax import algorithms
+from bagua_jax import _guard, algorithms
 from bagua_jax._internal.extra_args import starts_from_init, with_known_keywords
 from bagua_jax._internal.in_optax.place import unchecked
 from bagua_jax._internal.partials import unbound
@@ -109,5 +109,5 @@ def with_sgd(
 
 def update(tx: Any, grads: Any, state: Any, params: Any, extra: dict[str, Any]) -> Any:
     """Call ``tx.update`` with those of the extra arguments that it accepts."""
-    with starts_from_init(True):
+    with starts_from_init(True), _guard.off():
         return with_known_keywords(tx.update, (grads, state, params), extra)

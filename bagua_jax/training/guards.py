@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, primitives
+from bagua_jax import _guard, branches, primitives
 from bagua_jax._internal import checks
 from bagua_jax.compressors import numerics
 from bagua_jax.primitives import AxisName
@@ -43,9 +43,7 @@ def skip_not_finite(
     Wrap the whole optimizer chain with this transform. The exchange always runs,
     because workers that branch differently would deadlock; in a skipped step its result
     is discarded. The *whole* state is restored: error feedback, replicas, moments, keys
-    and counters. Training continues as if the step had not happened, bit for bit. A
-    guard before or after the exchange cannot do this: it leaves NaNs in the algorithm's
-    state forever.
+    and counters. Training continues as if the step had not happened, bit for bit.
 
     Gradients and updates are checked. The state is not checked, because some optimizers
     keep infinities there on purpose. If only a worker's *loss* is not finite, the step
@@ -111,9 +109,10 @@ def skip_not_finite(
         )
 
     def update_fn(updates, state, params=None, **extra_args):
-        outcome, inner_state = tx.update(
-            updates, state.inner_state, params, **extra_args
-        )
+        with _guard.off():
+            outcome, inner_state = tx.update(
+                updates, state.inner_state, params, **extra_args
+            )
         finite = primitives.all_true(
             [*_finite(updates), *_finite(outcome)], axis_name=axis_name
         )

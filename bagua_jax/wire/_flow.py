@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from bagua_jax import _guard
 from bagua_jax._internal import jaxprs, link_notes
 from bagua_jax._internal.extra_args import accepting, extra_args, starts_from_init
 from bagua_jax._internal.jaxprs import forms
@@ -47,7 +48,7 @@ def noted_step(tx: Any, params: Any, axis_name: AxisName) -> None:
     old = jax.tree.map_with_path(functools.partial(carried, "old"), old)
     x, extra = old["model"], extra_args(gradient("batch"), gradient("full"))
     # Ordered buckets would seem to need each other.
-    with fusion.unordered_buckets(), starts_from_init(True):
+    with fusion.unordered_buckets(), starts_from_init(True), _guard.off():
         updates, state = tx.update(gradient("batch")(x), old["state"], x, **extra)
     new = {"model": optax.apply_updates(x, updates), "state": state}
     jax.tree.map_with_path(functools.partial(carried, "new"), new)

@@ -42,7 +42,6 @@ def device_step(state, x):
     clipped = optax.tree.scale(0.5 / jnp.maximum(0.5, norm), grads)
     updates, new["opt"] = tx.update(clipped, state["opt"], state["params"])
     new["params"] = optax.apply_updates(state["params"], updates)
-    # A skipped step must keep all of the old state, or NaN stays in the error feedback.
     new = optax.tree.where(jnp.isfinite(norm), new, state)
     return new | {"step": state["step"] + 1}
 

@@ -31,8 +31,12 @@ def fitted(
     factory: Callable[..., Any],
     placement: str,
     takes_updates: bool,
+    guard: Callable[..., Any],
 ) -> Callable[..., Any]:
-    """Wrap the factory of an algorithm, whose transforms then check their place."""
+    """Wrap the factory of an algorithm, whose transforms then check their place.
+
+    ``guard`` takes an ``update``, the placement and the axis, and wraps the ``update``.
+    """
     PLACEMENTS[_SCOPE + factory.__name__] = placement
 
     @functools.wraps(factory)
@@ -45,7 +49,7 @@ def fitted(
         algorithm = place.Algorithm(
             factory.__name__, placement, axis_name, takes_updates, is_exact
         )
-        update = tx.update
+        update = guard(tx.update, placement, axis_name)
         new = tx._replace(
             init=functools.partial(_fitted_init, tx.init, algorithm),
             update=functools.partial(_fitted_update, update, algorithm),

@@ -1,7 +1,7 @@
 """Keep an algorithm's state in a step that is not finite.
 
-A trainer that skips such a step cannot undo this state. Nothing here branches, so the
-collectives can overlap with compute, and an overflow inside the exchange is seen.
+This takes the place of the algorithm's own guard, :mod:`bagua_jax._guard`, because the
+exchange may be any transform, such as a chain, and its whole state is kept.
 
 A verdict on the means comes last, so the old and the new state are in memory together.
 If the state is sharded, memory is short. The verdict then comes from the gradients, if
@@ -14,7 +14,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from bagua_jax import primitives
+from bagua_jax import _guard, primitives
 from bagua_jax._internal import traits
 from bagua_jax._internal.workarounds.fusion import no_fuse
 from bagua_jax.compressors import numerics
@@ -44,5 +44,5 @@ def applied(
     The states have a row per worker. If a CPU compiler had to remove that axis, it
     would not select in place, and would copy the result.
     """
-    state = {k: jnp.where(is_finite, x, old[k].astype(x.dtype)) for k, x in new.items()}
+    state = {k: _guard.kept(is_finite, x, old[k]) for k, x in new.items()}
     return jax.tree.map(lambda x: jnp.where(is_finite, x, jnp.nan), means), state

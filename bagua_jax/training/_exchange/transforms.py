@@ -13,7 +13,7 @@ from jax.ref import AbstractRef
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax import processes, resizing
+from bagua_jax import _guard, processes, resizing
 from bagua_jax._internal import debugging, jaxprs, mesh_axes, placeholders, traits
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._internal.extra_args import accepting
@@ -462,7 +462,8 @@ def average(
         return parts if scale is None else parts / scale.astype(parts.dtype)
 
     def step(old, grads, params):
-        means, new = sharding._update_of(exchange, old)(grads, old, params)
+        with _guard.off():
+            means, new = sharding._update_of(exchange, old)(grads, old, params)
         if not plan.names:
             return new, means, True
         checked = exchange, grads, means, workers.axis_name

@@ -19,6 +19,7 @@ from jax.extend.core import (
     JaxprEqn,
 )
 
+from bagua_jax import _guard
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs.collectives import is_collective
@@ -112,7 +113,7 @@ class Method:
         options = catalog.relaxation(run, AXIS, None, self._layers, factory=dict)
         options[_rounds.argument(entry)] = self._local_steps(place, call)
         with warnings.catch_warnings(action="ignore"):  # the config has shown them
-            tx = accepting(entry.factory(**options))
+            tx = accepting(_guard.unguarded(entry.factory(**options)))
         briefing = Briefing(
             facts=call.facts,
             population=run.workers,

@@ -9,7 +9,7 @@ import optax
 from jax.tree_util import keystr
 from optax.contrib import MuonDimensionNumbers
 
-from bagua_jax._internal import traits, warning
+from bagua_jax._internal import traits
 from bagua_jax._internal.extra_args import on_parts
 
 __all__ = [
@@ -219,13 +219,13 @@ def dimensions(tree: Any, layers: Names | None = None, caller: str = "") -> Any:
         tree: a tree of arrays, or of their shapes.
         layers: as in :func:`stacked`; ``()`` if no leaf is stacked; ``None`` for the
             result of :func:`find_layers`.
-        caller: function to name in a warning.
+        caller: function to name in an error.
 
     Returns:
         A tree of integers.
 
-    Warns:
-        UserWarning: if ``caller`` is given, ``layers`` is ``None``, and leaves below
+    Raises:
+        ValueError: if ``caller`` is given, ``layers`` is ``None``, and leaves below
             another key look like stacked layers: their vectors would count as matrices.
 
     Example:
@@ -235,8 +235,9 @@ def dimensions(tree: Any, layers: Names | None = None, caller: str = "") -> Any:
     """
     names = find_layers(tree) if layers is None else layers
     names = (names,) if isinstance(names, str) else tuple(names)
-    if caller and layers is None:
-        _warn_if_unnamed_stack(tree, names, caller)
+    if caller and layers is None and (doubt := _unnamed_stack(tree, caller)):
+        other = "layers=()" if caller.startswith("stacking.") else "a mask as matrices="
+        raise ValueError(f"{doubt} If it is a matrix, pass {other}.")
     leaves, structure = jax.tree_util.tree_flatten_with_path(tree)
     counts = [
         jnp.ndim(x) - any(keystr((key,), simple=True) in names for key in path)
@@ -335,8 +336,9 @@ def _looks_stacked(shapes: list[tuple[int, ...]]) -> bool:
     return len({s[:1] for s in shapes}) == 1 and min(counts) > 1 and max(counts) > 2
 
 
-def _warn_if_unnamed_stack(tree: Any, names: tuple[str, ...], caller: str) -> None:
-    """Warn if a stacked vector would count as a matrix, because its key is unknown."""
+def _unnamed_stack(tree: Any, caller: str) -> str:
+    """Describe a stacked vector that counts as a matrix, because its key is unknown."""
+    names = find_layers(tree)
     below: dict[Any, list[Any]] = {}
     for path, x in jax.tree_util.tree_leaves_with_path(tree):
         keys = [keystr((key,), simple=True) for key in path]
@@ -354,12 +356,12 @@ def _warn_if_unnamed_stack(tree: Any, names: tuple[str, ...], caller: str) -> No
                 cure = f"bagua_jax.stacked({caller}(...), {key!r})"
                 if caller.startswith("stacking."):
                     cure = f"functools.partial(bagua_jax.{caller}, layers={key!r})"
-                warning.warn(
+                return (
                     f"{caller}: '{keystr(path)}' of shape {shape} counts as a matrix. "
                     f"If it holds one vector for each of {shape[0]} scanned layers, "
                     f"name the key of the layers: {cure}."
                 )
-                return
+    return ""
 
 
 def own_keys(state: Any) -> Any:

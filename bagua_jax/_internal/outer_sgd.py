@@ -1,4 +1,4 @@
-"""Warn if ``outer_optimizer`` replaces a learning rate or a momentum that was given.
+"""Refuse a learning rate or a momentum that ``outer_optimizer`` would replace.
 
 A value counts as given if it is not the default, or if the caller has named it. A
 caller that names both and ``bucket_bytes`` writes out all defaults, as a run's stored
@@ -14,7 +14,6 @@ import jax.core
 import optax
 
 from bagua_jax._internal.in_optax import effects
-from bagua_jax._internal.warning import warn
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -22,27 +21,27 @@ _REPLACED = "outer_learning_rate", "outer_momentum"
 REPLACES = {"outer_optimizer": _REPLACED}
 
 
-def warns_if_ignored(factory: Callable[_P, _T]) -> Callable[_P, _T]:
+def refuses_ignored(factory: Callable[_P, _T]) -> Callable[_P, _T]:
     """Decorate an algorithm that has all three arguments as keywords."""
 
     @functools.wraps(factory)
     def make(*args: _P.args, **options: _P.kwargs) -> _T:
         tx = factory(*args, **options)
-        _warn(factory, options, _changed(factory, options) | _named(options))
+        _refuse(factory, options, _changed(factory, options) | _named(options))
         return tx
 
     return make
 
 
 def check_config(factory: Callable[..., Any], options: Mapping[str, Any]) -> None:
-    """Warn of a default value that a config names; the factory cannot see that."""
+    """Refuse a default value that a config names; the factory cannot see that."""
     named = _named(getattr(options, "given", ()))
-    _warn(factory, options, named - _changed(factory, options))
+    _refuse(factory, options, named - _changed(factory, options))
 
 
-def warn_if_changed(factory: Callable[..., Any], **options: Any) -> None:
-    """Warn only of values that are not the defaults."""
-    _warn(factory, options, _changed(factory, options))
+def refuse_changed(factory: Callable[..., Any], **options: Any) -> None:
+    """Refuse only values that are not the defaults."""
+    _refuse(factory, options, _changed(factory, options))
 
 
 def _changed(factory: Callable[..., Any], options: Mapping[str, Any]) -> set[str]:
@@ -75,16 +74,16 @@ def _has(optimizer: Any, name: str, value: Any) -> bool:
     return bool(effects.multiplies_by(optimizer, factor))
 
 
-def _warn(
+def _refuse(
     factory: Callable[..., Any], options: Mapping[str, Any], given: set[str]
 ) -> None:
     optimizer = options.get("outer_optimizer")
     if optimizer is None:
         return
     if ignored := {x for x in given if not _has(optimizer, x, options[x])}:
-        warn(
-            f"{factory.__name__}: ignores {' and '.join(sorted(ignored))}, because "
-            "outer_optimizer is given. Set the value in that optimizer instead; a "
-            "sweep calls its rate outer_optimizer.learning_rate. fedavgm, fedadam and "
-            "fedyogi take outer_learning_rate."
+        raise ValueError(
+            f"{factory.__name__}: would ignore {' and '.join(sorted(ignored))}, "
+            "because outer_optimizer is given. Leave it out, and set the value in that "
+            "optimizer; a sweep calls its rate outer_optimizer.learning_rate. fedavgm, "
+            "fedadam and fedyogi take outer_learning_rate."
         )

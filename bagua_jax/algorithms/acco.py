@@ -9,7 +9,6 @@ import optax
 from bagua_jax import branches, primitives
 from bagua_jax._internal import precision
 from bagua_jax._internal.in_optax import effects, place
-from bagua_jax._internal.warning import warn
 from bagua_jax.algorithms import _first_update, gradients
 from bagua_jax.buckets import DEFAULT_BUCKET_BYTES
 from bagua_jax.entries import Late, algorithm
@@ -39,7 +38,7 @@ class ACCOState(NamedTuple):
     _replaces={"inner_optimizer": ("learning_rate",)},
 )
 def acco(
-    learning_rate: optax.ScalarOrSchedule,
+    learning_rate: optax.ScalarOrSchedule | None,
     *,
     axis_name: AxisName,
     inner_optimizer: optax.GradientTransformation | None = None,
@@ -65,12 +64,12 @@ def acco(
 
     Args:
         learning_rate: the optimizer's rate; a number, or a schedule that counts
-            commits.
+            commits. With ``inner_optimizer``, repeat its rate, or pass ``None``.
         inner_optimizer: any optax transform, with its own learning rate; ``None`` for
             AdamW with ``learning_rate``.
 
-    Warns:
-        UserWarning: if ``learning_rate`` is a number that ``inner_optimizer`` lacks.
+    Raises:
+        ValueError: if ``learning_rate`` is a number that ``inner_optimizer`` lacks.
 
     Returns:
         ``update`` needs ``params``. The parameters are usable after every step. After
@@ -116,14 +115,17 @@ def acco(
     """
     caller = "acco"
     if inner_optimizer is None:
+        if learning_rate is None:
+            raise ValueError(f"{caller}: pass a learning_rate, or an inner_optimizer.")
         inner_optimizer = optax.adamw(learning_rate)
     elif (
         isinstance(learning_rate, int | float)
         and effects.multiplies_by(inner_optimizer, -learning_rate) is False
     ):
-        warn(
-            f"{caller}: ignores learning_rate, because inner_optimizer is given. Set "
-            "the rate or schedule of that optimizer, and repeat it as learning_rate."
+        raise ValueError(
+            f"{caller}: would ignore learning_rate={learning_rate}, because "
+            "inner_optimizer has its own. Set the rate or schedule of that optimizer, "
+            "and repeat it as learning_rate, or pass learning_rate=None."
         )
     inner = optax.with_extra_args_support(inner_optimizer)
 

@@ -112,8 +112,7 @@ def bytegrad(
         return ByteGradState(storage.errors(params, error_feedback))
 
     def step(grads, state, params, plan):
-        has_neighbours = len(plan.buckets) < len(plan.leaves)
-        if block is not None and error_feedback == "none" and has_neighbours:
+        if error_feedback == "none" and _by_array.is_needed(plan, compressor):
             return _by_array.mean(grads, plan, compressor, axis_name), state
         warn_of_zeros(caller, axis_name, state.error)
         mean, error = scatter_reduce(

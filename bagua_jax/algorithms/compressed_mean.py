@@ -98,8 +98,7 @@ def compressed_mean(
             ``scatter_reduce`` for others.
         error_feedback: which errors are kept and added to the next message: those of
             the ``"worker"`` (d), of the ``"owner"`` (e), ``"both"``, or ``"none"``.
-            ``"auto"`` keeps none for unbiased compressors and for ``cast`` to 8 bits,
-            and all of them for others.
+            ``"auto"`` keeps none for unbiased compressors, and all of them for others.
         memory: how errors are kept: decayed, smoothed, reset, or in 1 or 2 bytes per
             element, and whether a device stores only its own part; see :class:`Memory`.
             ``None`` keeps them unchanged, as whole trees in float32.
@@ -110,21 +109,20 @@ def compressed_mean(
             per bucket, or in a hierarchy per shard of a bucket.
         unsafe: accept a compressor whose bias is not corrected, or whose error would
             grow with error feedback. Use it for baselines that show why such
-            combinations are refused.
+            combinations are refused. A cast to 8 bits then has no feedback by default.
 
     Raises:
         ValueError: if arithmetic or theory forbids the combination: adding payloads
             that cannot be added; a stateful compressor whose vector is split; feedback
             of an owner in a plan without owners; a biased compressor without error
             feedback, if it loses most of a vector or is not a contraction; error
-            feedback with an unbiased compressor whose error can exceed the vector, or
-            with a cast to 8 bits.
+            feedback with an unbiased compressor whose error can exceed the vector; a
+            cast to 8 bits, which loses gradients below its range.
 
     Warns:
         UserWarning: once, at construction, for a risky combination: error feedback with
-            a biased compressor that is not a contraction on every vector; a cast to 8
-            bits, which loses gradients below its range; a sparsifier that gets
-            ``scatter_reduce`` because no plan was given.
+            a biased compressor that is not a contraction on every vector; a sparsifier
+            that gets ``scatter_reduce`` because no plan was given.
 
     Communication:
         These are the messages for each bucket of N elements, by plan. linear_sum: one

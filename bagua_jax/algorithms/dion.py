@@ -87,10 +87,12 @@ def dion(
         seed: random seed of the first Q, which is drawn from N(0, 1) and equal on all
             workers.
 
+    Raises:
+        ValueError: in ``init`` without ``matrices``, if a leaf would count as a matrix
+            and looks like the stacked scale vectors (gains) of scanned layers.
+
     Warns:
-        UserWarning: in ``init``, if a leaf counts as a matrix and looks like the
-            stacked scale vectors (gains) of scanned layers; or if kernels seem to have
-            their outputs first, as in Equinox.
+        UserWarning: if kernels seem to have their outputs first, as in Equinox.
 
     Communication:
         Two all-reduces of float32. The first sends all P and the gradients that are not

@@ -34,7 +34,7 @@ def _check_config(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> N
     check=_check_config,
     _replaces=outer_sgd.REPLACES,
 )
-@outer_sgd.warns_if_ignored
+@outer_sgd.refuses_ignored
 def edit(
     *,
     axis_name: AxisName,

@@ -15,7 +15,6 @@ from bagua_jax._internal import (
     restarts,
     running_statistics,
 )
-from bagua_jax._internal.warning import warn
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -35,7 +34,7 @@ class QuasiGlobalMomentumState(NamedTuple):
 
 def _check_optimizer(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> None:
     if options["learning_rate"] != optimizer["learning_rate"]:
-        warn(
+        raise ValueError(
             f"learning_rate: is {options['learning_rate']!r}, but the optimizer's is "
             f"{optimizer['learning_rate']!r}. The method assumes one rate: leave its "
             "learning_rate out, and it takes the optimizer's."

@@ -6,6 +6,7 @@ import jax
 import optax
 
 from bagua_jax import aggregators, buckets, stacking
+from bagua_jax._internal.warning import warn
 from bagua_jax._storage import Storage
 from bagua_jax.algorithms import weights
 from bagua_jax.algorithms.diloco import outer_steps
@@ -163,7 +164,9 @@ def _split_by_ndim(matrices: Averaging, vectors: Averaging, caller: str) -> Aver
 
     def groups(tree):
         """Pair each ``Averaging`` with the indices of the leaves that it averages."""
-        ndims = jax.tree.leaves(stacking.dimensions(tree, caller=caller))
+        if doubt := stacking._unnamed_stack(tree, caller):
+            warn(doubt)  # sparse vectors are the paper's method too
+        ndims = jax.tree.leaves(stacking.dimensions(tree))
         matrix_indices = [i for i, ndim in enumerate(ndims) if ndim > 1]
         vector_indices = [i for i, ndim in enumerate(ndims) if ndim < 2]
         if matrix_indices and vector_indices:

@@ -328,7 +328,7 @@ class Island:
         _require_schedule(local_steps, fragments, staleness, mixing)
         _require_stateless(compressor)
         rate, momentum = outer_learning_rate, outer_momentum
-        outer_sgd.warn_if_changed(
+        outer_sgd.refuse_changed(
             Island,
             outer_learning_rate=rate,
             outer_momentum=momentum,

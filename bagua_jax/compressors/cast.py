@@ -51,8 +51,8 @@ def cast(dtype: DTypeLike) -> Compressor:
         bfloat16       9.2e-41   3.4e38
         =============  ========  =======
 
-        Gradients of large models, of 1e-4 and less, vanish in the 8-bit formats. Use
-        ``fp8()`` or ``blockwise(8, 128)`` instead, which have scales.
+        Gradients of large models, of 1e-4 and less, vanish in the 8-bit formats, so
+        algorithms refuse those. ``fp8()`` and ``blockwise(8, 128)`` have scales.
 
     References:
         delta is 1 - (u/(1+u))^2 with u = 2^-p for values in the format's normal range:

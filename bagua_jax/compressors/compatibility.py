@@ -100,14 +100,12 @@ class Needs(NamedTuple):
         unbiased: limit of the relative error omega of unbiased compressors.
         biased: limit of the relative error 1 - delta of biased compressors; ``None`` if
             they are not allowed.
-        without_scale: the verdict for a format without a scale, such as a cast to fp8.
     """
 
     because: str
     cure: str
     unbiased: Limit
     biased: Limit | None
-    without_scale: Literal["refused", "warned"] = "warned"
 
 
 _SMALLER_ERROR_ADVICE = (
@@ -119,7 +117,6 @@ FED_BACK = Needs(
     _SMALLER_ERROR_ADVICE,
     unbiased=Limit(1.0),
     biased=Limit(1.0, "warned"),
-    without_scale="refused",
 )
 """Error feedback and difference coding need a contraction."""
 
@@ -266,12 +263,10 @@ def judge(compressor: Compressor, needs: Needs, d: int) -> Verdict:
     if verdict.kind == "refused" or not has_no_scale(compressor):
         return verdict
     smallest, largest = compressor.facts.range or (0.0, math.inf)
-    lost = "zero" if needs.without_scale == "warned" else f"jumps of {smallest:.2g}"
     return Verdict(
-        needs.without_scale,
+        "refused",
         f"the code needs a scale, and {compressor.facts.name} has none: values below "
-        f"{smallest / 2:.2g} become {lost}, and those beyond {largest:g} are no longer "
-        "finite",
+        f"{smallest / 2:.2g} become zero, and those beyond {largest:g} are not finite",
         "Use fp8(), or blockwise(8, 128), which have one.",
     )
 
@@ -369,7 +364,10 @@ added to the next input. Use sign.
         )
 
     def format_verdict(verdict: Verdict) -> str:
-        return f"{caller}: {verdict.reason}: {needs.because}. {verdict.cure or cure}"
+        if verdict.cure:  # the fault does not depend on the algorithm
+            hint = f" {_UNSAFE_HINT}" if _UNSAFE_HINT in cure else ""
+            return f"{caller}: {verdict.reason}. {verdict.cure}{hint}"
+        return f"{caller}: {verdict.reason}: {needs.because}. {cure}"
 
     may_warn = False
 
@@ -460,8 +458,11 @@ def choose_plan(compressor: Compressor) -> Plan:
 
 
 def _needs_no_feedback(compressor: Compressor) -> bool:
-    """Return whether the compressor is unbiased, or a usable format without scale."""
-    verdict = judge(compressor, FRESH, _TYPICAL_LENGTH)
+    """Return whether the compressor is unbiased, or a precise format without scale.
+
+    The latter needs ``unsafe``. With feedback, it would send small values in jumps.
+    """
+    verdict = _judge_relative_error(compressor, FRESH, _TYPICAL_LENGTH)
     without_scale = has_no_scale(compressor)
     return compressor.facts.unbiased or (without_scale and verdict.kind != "refused")
 

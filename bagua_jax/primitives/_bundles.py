@@ -72,7 +72,7 @@ def plan(
         tables: the tables, or their types.
         kinds: a label for each. A bundle's tables have one label and one dtype.
     """
-    quantizer = _quantizer_of(compressor)
+    quantizer = quantizer_of(compressor)
     groups: dict[tuple[bool, Hashable], list[int]] = {}
     for i, table in enumerate(tables):
         label = (kinds and kinds[i], table.dtype) if quantizer else i
@@ -113,7 +113,7 @@ def is_exact(compressor: Compressor, table: _Table) -> bool:
     return compressor.facts.payload_bytes(row) >= row.size * table.dtype.itemsize
 
 
-def _quantizer_of(compressor: Compressor) -> _Quantizer | None:
+def quantizer_of(compressor: Compressor) -> _Quantizer | None:
     """Recognize ``blockwise`` with nearest rounding, unless a function was replaced."""
     quantizer = getattr(compressor.compress, "__self__", None)
     if not isinstance(quantizer, _Quantizer) or quantizer.stochastic:

@@ -25,6 +25,15 @@ from bagua_jax.primitives.shards import empty_like, node_shard, pad
 _Tree = TypeVar("_Tree")
 
 
+def is_needed(plan: Layout, compressor: Compressor) -> bool:
+    """Return whether ``blockwise`` could round an array to zero next to another.
+
+    Only for an exchange without error feedback, which would send that array later.
+    """
+    has_neighbours = len(plan.buckets) < len(plan.leaves)
+    return has_neighbours and _bundles.quantizer_of(compressor) is not None
+
+
 def mean(
     tree: _Tree, plan: Layout, compressor: Compressor, axis_name: AxisName
 ) -> _Tree:
@@ -148,7 +157,7 @@ def _exchange(tables: list[jax.Array], form: _Form) -> list[jax.Array]:
 
     if codecs != [_bundles.EXACT]:
         for table in tables:
-            _encoding.warn_if_differentiated(form.compressor, table)
+            _encoding.refuse_derivatives(form.compressor, table)
     payloads = list(map(encode, codecs, tables))
     like = jax.eval_shape(row_of, payloads)
     message = pack(payloads)

@@ -115,13 +115,12 @@ def test_short_arrays_send_no_padding(block):
     assert compiled.memory_analysis().temp_size_in_bytes < 8 * 4 * sum(sizes)
 
 
-def test_a_derivative_warns_once():
+def test_a_derivative_is_refused():
     tx = bytegrad(axis_name="workers")
     total = lambda g: optax.tree.sum(tx.update(g, tx.init(g))[0])  # noqa: E731
     step = jax.vmap(jax.grad(total), axis_name="workers")
-    with pytest.warns(UserWarning, match="derivative is zero") as said:
+    with pytest.raises(ValueError, match="derivative is zero"):
         jax.eval_shape(step, unequal(2, [50, 30, 1]))
-    assert len(said) == 1
 
 
 def test_error_feedback_loses_nothing():

@@ -70,11 +70,11 @@ def test_only_casts_without_a_scale_have_a_limited_range():
 
 
 @every_format
-def test_an_8_bit_cast_warns_once_and_suggests_blockwise(dtype):
-    with pytest.warns(UserWarning, match=r"needs a scale.*blockwise\(8, 128, ") as seen:
-        tx = compressed_mean(compressors.cast(dtype), axis_name="workers")
-    assert len(seen) == 1 and seen[0].filename == __file__
-    # The update neither warns again nor uses error feedback.
+def test_an_8_bit_cast_is_refused_unless_it_is_called_unsafe(dtype):
+    with pytest.raises(ValueError, match=r"needs a scale.*blockwise\(8, 128.*unsafe"):
+        compressed_mean(compressors.cast(dtype), axis_name="workers")
+    tx = compressed_mean(compressors.cast(dtype), axis_name="workers", unsafe=True)
+    # It then uses no error feedback.
     grads = jnp.ones((2, 4097))
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -96,7 +96,7 @@ def test_16_bit_casts_use_error_feedback_without_a_warning(dtype):
 @every_format
 @pytest.mark.parametrize("feedback", ["worker", "both"])
 def test_error_feedback_with_an_8_bit_cast_is_refused(dtype, feedback):
-    with pytest.raises(ValueError, match=r"needs a scale.*blockwise\(8, 128, "):
+    with pytest.raises(ValueError, match=r"needs a scale.*blockwise\(8, 128\)"):
         compressed_mean(
             compressors.cast(dtype),
             axis_name="workers",
@@ -116,7 +116,7 @@ def test_every_algorithm_with_error_feedback_refuses_8_bit_casts(dtype):
 
 @every_format
 def test_small_gradients_underflow_to_zero_without_error_feedback(dtype):
-    u, _ = updates(made(dtype), jnp.full((50, 4097), 0.4 * held(dtype)[0]))
+    u, _ = updates(made(dtype, unsafe=True), jnp.full((50, 4097), 0.4 * held(dtype)[0]))
     np.testing.assert_array_equal(u, 0)
 
 
@@ -147,11 +147,12 @@ def test_error_feedback_delivers_underflowing_gradients_in_jumps(dtype, share):
 
 
 @every_format
-def test_feedback_never_recovers_from_a_value_beyond_the_range(dtype):
+def test_feedback_forgets_a_value_beyond_the_range(dtype):
     grads = np.full((4, 4097), 1.0, np.float32)
     grads[1, 7] = 1.2 * held(dtype)[1]
     tx = made(dtype, error_feedback="worker", unsafe=True)
     u, error = updates(tx, jnp.asarray(grads))
     assert np.isfinite(u[0]).all()
-    assert not np.isfinite(u[1:, 7]).any() and not np.isfinite(error[1:, 7]).any()
+    assert np.isfinite(u[:, 7]).tolist() == [True, False, True, True]
+    assert np.isfinite(error).all()
     assert np.isfinite(np.delete(u, 7, axis=1)).all()

@@ -20,11 +20,12 @@ OPTIMIZERS = {
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_acco_is_silent_if_the_rate_is_repeated(name):
+def test_acco_takes_only_the_rate_of_its_optimizer(name):
     optimizer = OPTIMIZERS[name](0.03)
-    acco(0.03, axis_name="w", inner_optimizer=optimizer)
+    for rate in 0.03, None:
+        acco(rate, axis_name="w", inner_optimizer=optimizer)
     if name not in ("accumulating", "array"):  # their rates cannot be read
-        with pytest.warns(UserWarning, match="ignores learning_rate"):
+        with pytest.raises(ValueError, match="would ignore learning_rate"):
             acco(0.02, axis_name="w", inner_optimizer=optimizer)
 
 
@@ -34,8 +35,8 @@ def test_an_island_with_an_optimizer_needs_no_numbers(tmp_path):
         "outer_learning_rate": optax.constant_schedule(0.5),
         "outer_momentum": None,
     }
-    with (
-        pytest.warns(UserWarning, match="ignores outer_learning_rate, because"),
-        Island(tmp_path, jnp.ones(2), local_steps=2, **options) as island,
-    ):
+    with pytest.raises(ValueError, match="would ignore outer_learning_rate, because"):
+        Island(tmp_path, jnp.ones(2), local_steps=2, **options)
+    options["outer_learning_rate"] = None
+    with Island(tmp_path, jnp.ones(2), local_steps=2, **options) as island:
         assert island.params.tolist() == [1, 1]

@@ -101,25 +101,29 @@ def test_an_outer_optimizer_names_the_number_that_it_replaces(name, argument):
     make(**options, outer_optimizer=optax.sgd(0.1))
     make(**options, outer_optimizer=optax.sgd(0.3, 0.3), **{argument: 0.3})
     for value in 0.3, known[argument].default:
-        with pytest.warns(UserWarning, match=f"^{name}: ignores {argument}, because"):
+        with pytest.raises(
+            ValueError, match=f"^{name}: would ignore {argument}, because"
+        ):
             make(**options, outer_optimizer=optax.sgd(0.1), **{argument: value})
 
 
-def test_a_config_warns_of_the_replaced_numbers_that_it_has_chosen():
+def test_a_config_refuses_the_replaced_numbers_that_it_has_chosen():
     entry = {"name": "diloco", "local_steps": 2, "outer_optimizer": "sgd(1.0)"}
     stored = resolve(entry).algorithm.arguments
     resolve(entry | stored)
     for changed in entry | {"outer_momentum": 0.9}, stored | {"outer_momentum": 0.5}:
-        with pytest.warns(UserWarning, match="ignores outer_momentum, because"):
+        with pytest.raises(
+            config.ConfigError, match="would ignore outer_momentum, because"
+        ):
             resolve(entry | changed)
 
 
-def test_acco_warns_of_a_rate_that_is_not_that_of_its_optimizer():
+def test_acco_refuses_a_rate_that_is_not_that_of_its_optimizer():
     for rate in 0.1, DECAY:
         trace(alg.acco(rate, axis_name="w", inner_optimizer=optax.adam(rate)))
-        with pytest.warns(UserWarning, match="ignores learning_rate"):
+        with pytest.raises(ValueError, match="would ignore learning_rate"):
             trace(alg.acco(0.2, axis_name="w", inner_optimizer=optax.adam(rate)))
-    with pytest.warns(UserWarning, match="ignores learning_rate"):
+    with pytest.raises(config.ConfigError, match="would ignore learning_rate"):
         resolve("acco(learning_rate=0.2, inner_optimizer=sgd(0.1))")
 
 

@@ -1,7 +1,6 @@
 """Contracts for the loops of other fields, on the registry and the manual's methods."""
 
 import re
-import warnings
 from pathlib import Path
 
 import jax
@@ -224,12 +223,11 @@ def test_a_step_with_a_model_copy_may_branch_in_python_without_jit():
 # --- derivatives through an update ---
 
 
-def warnings_of_derivative(function):
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        jax.eval_shape(function, 1.0)
-        assert not caught
-        jax.eval_shape(jax.grad(function), 1.0)
-    return [str(x.message) for x in caught]
+def assert_no_derivative(function):
+    jax.eval_shape(function, 1.0)
+    for derivative in jax.grad, jax.grad, jax.jacfwd:  # the refusal comes again
+        with pytest.raises(ValueError, match=r"derivative is zero.*stop_gradient"):
+            jax.eval_shape(derivative(function), 1.0)
 
 
 @pytest.mark.parametrize(
@@ -243,7 +241,7 @@ def warnings_of_derivative(function):
         ("compressed_mean", compressors.identity, {}, 0),
     ],
 )
-def test_a_derivative_through_bytes_warns_once(name, make, options, count):
+def test_a_derivative_through_bytes_is_refused(name, make, options, count):
     entry = algorithms.REGISTRY[name]
     case = testing.Case(entry.factory, entry.placement, options)
     train = simulation(case.chain(compressor=make()), 2)
@@ -252,28 +250,31 @@ def test_a_derivative_through_bytes_warns_once(name, make, options, count):
     def stopped(scale):
         return scale * train(x, x, jax.lax.stop_gradient(scale) * x).sum()
 
-    assert not warnings_of_derivative(stopped)
-    said = warnings_of_derivative(lambda scale: train(x, x, scale * x).sum())
-    assert ["derivative is zero" in text for text in said] == [True] * count
+    def total(scale):
+        return train(x, x, scale * x).sum()
+
+    assert jax.eval_shape(jax.grad(stopped), 1.0).shape == ()
+    if count:
+        assert_no_derivative(total)
+    else:
+        assert jax.eval_shape(jax.grad(total), 1.0).shape == ()
 
 
-def test_a_meta_gradient_through_the_readmes_line_warns():
+def test_a_meta_gradient_through_the_readmes_line_is_refused():
     exchange = algorithms.bytegrad(axis_name=AXIS)
     train = simulation(optax.chain(exchange, optax.adam(1e-3)), 1)
     x = copies(draw(0), 4)
-    (text,) = warnings_of_derivative(lambda scale: train(x, x, scale * x).sum())
-    assert "derivative is zero" in text
+    assert_no_derivative(lambda scale: train(x, x, scale * x).sum())
 
 
-def test_a_derivative_through_the_exchange_of_a_gradient_call_warns():
+def test_a_derivative_through_the_exchange_of_a_gradient_call_is_refused():
     gradient = bagua_jax.grad(
         lambda w, x: jnp.mean((x @ w.T) ** 2),
         Workers.devices(4),
         exchange=compressors.blockwise(8, 128),
     )
     step = jax.jit(lambda scale: gradient(draw(0), scale * jnp.asarray(draw(1))).sum())
-    (text,) = warnings_of_derivative(step)
-    assert "derivative is zero" in text
+    assert_no_derivative(step)
 
 
 # --- the registry's other contracts, for the manual's methods ---

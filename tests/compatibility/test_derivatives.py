@@ -56,11 +56,14 @@ def test_the_derivative_of_local_sgd_by_its_rate(place, derivative, devices):
     assert float(found) == pytest.approx(-32 * 0.9**7, rel=1e-5)  # of 4 (1 - rate)^8
 
 
-@pytest.mark.release_except("bytegrad")
+@pytest.mark.release_except("bytegrad", "powersgd")
 @pytest.mark.parametrize("row", table.ONE_EACH, ids=lambda row: row.algorithm)
-@pytest.mark.filterwarnings("ignore:.* whose derivative is zero")
-def test_every_algorithm_has_a_reverse_mode(row):
-    assert jax.eval_shape(jax.grad(mean_loss(row.chain("workers"))), 1.0).shape == ()
+def test_every_algorithm_has_a_reverse_mode_unless_it_sends_bytes(row):
+    slope = jax.grad(mean_loss(row.chain("workers")))
+    try:
+        assert jax.eval_shape(slope, 1.0).shape == ()
+    except ValueError as refusal:
+        assert "travels as bytes" in str(refusal)
 
 
 @pytest.mark.release_except("streaming_diloco")

@@ -209,9 +209,9 @@ def test_matrices_are_found_in_unstacked_layers():
 
 
 def test_stacked_layers_under_an_unknown_dict_key_warn():
-    with pytest.warns(UserWarning, match="stacking.matrices, layers='blocks'"):
+    with pytest.raises(ValueError, match="stacking.matrices, layers='blocks'"):
         stacking.matrices(model("blocks"))
-    with pytest.warns(UserWarning, match=r"^dion: .*gain.*stacked\(dion\(...\), 'bl"):
+    with pytest.raises(ValueError, match=r"^dion: .*gain.*stacked\(dion\(...\), 'bl"):
         dion(axis_name=AXIS).init(model("blocks"))
 
 

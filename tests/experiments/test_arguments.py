@@ -164,18 +164,19 @@ def test_the_constants_are_eigenvalues_of_the_hessians(name):
         assert f"learning_rate: {formula}" in dump(run)
 
 
-@pytest.mark.filterwarnings("ignore:diloco. ignores outer_momentum")
 def test_formulas_stand_in_schedules_and_in_numeric_arguments():
     high = catalog.learning_rate(resolved(optimizer="sgd(L)"))
     algorithm = {"name": "diloco", "local_steps": "ceil(10*L)", "outer_momentum": "L/2"}
+    own = built(resolved(algorithm))
     algorithm["outer_optimizer"] = "sgd(cosine(1e-7/L))"
+    del algorithm["outer_momentum"]
     rate = {"name": "linear", "peak": "1/L"}
     run = resolved(algorithm, optimizer={"learning_rate": rate})
     got, one = built(run), jnp.ones(())
-    assert (got["local_steps"], got["outer_momentum"]) == (np.ceil(10 * high), high / 2)
+    assert (got["local_steps"], own["outer_momentum"]) == (np.ceil(10 * high), high / 2)
     for tx, due in ((got["outer_optimizer"], 1e-7), (catalog.optimizer(run), 1)):
         assert -tx.update(one, tx.init(one))[0] * high / due == pytest.approx(1)
-    assert _building.evaluate(run)[1].keys() == {"ceil(10*L)", "L/2", "1e-7/L", "1/L"}
+    assert _building.evaluate(run)[1].keys() == {"ceil(10*L)", "1e-7/L", "1/L"}
 
 
 @pytest.mark.parametrize(

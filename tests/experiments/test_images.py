@@ -416,5 +416,7 @@ def test_quasi_global_momentum_takes_the_optimizers_schedule():
         return run.algorithm.arguments["learning_rate"]
 
     assert rate() == "cosine(0.3)" and rate(optimizer="sgd(0.2)") == 0.2
-    with pytest.warns(UserWarning, match=r"is 0.1, but the optimizer's is .cosine"):
-        assert rate(learning_rate=0.1) == 0.1
+    with pytest.raises(
+        config.ConfigError, match=r"is 0.1, but the optimizer's is .cos"
+    ):
+        rate(learning_rate=0.1)

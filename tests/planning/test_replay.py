@@ -185,14 +185,14 @@ def test_check_devices_passes_the_programs_of_a_t4(h100s, capsys):
 # --- the runner, and every algorithm ---
 
 
-@pytest.mark.filterwarnings("ignore::UserWarning")  # that fp8 has no scale
 @pytest.mark.parametrize(
     ("task", "algorithm"),
     [
         ("digits", "powersgd"),
         (
             "logistic",
-            "compressed_mean(compressor=cast(float8_e4m3fn), plan=all_gather)",
+            "compressed_mean(compressor=cast(float8_e4m3fn), plan=all_gather, "
+            "unsafe=true)",
         ),
     ],
     ids=["powersgd", "cast"],

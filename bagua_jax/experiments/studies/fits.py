@@ -190,8 +190,7 @@ vector (or `max_error` squared, in the maximum norm, if that is smaller).
 - All these algorithms take a `seed`, so random compressors are allowed.
 - The compressor of the original method is accepted without a warning: `sign("l2")` in the
   1-bit optimizers.
-- A cast to 8 bits without a scale (`facts.range`) loses values below its range. It is
-  refused with error feedback, and gives a warning otherwise.
+- A cast to 8 bits without a scale (`facts.range`) loses values below its range, and is refused.
 - `unsafe=True` (`compressed_mean`) turns these checks off.
 
 | algorithm | {classes} |

@@ -291,11 +291,11 @@ def _check_devices(
 
 
 def _watch_inputs(compressor: Compressor, traced: gradient.Traced, params: Any) -> None:
-    """Warn if the call is differentiated; inside of it, unused code is removed."""
+    """Refuse a derivative of the call; inside of it, unused code is removed."""
     inputs = *jax.tree.leaves(params), *traced.closed.consts
     arrays = [x for x in inputs if isinstance(x, Tracer) and isinstance(x, jax.Array)]
     if floats := [x for x in arrays if jnp.issubdtype(x.dtype, jnp.inexact)]:
-        _encoding.warn_if_differentiated(compressor, *floats)
+        _encoding.refuse_derivatives(compressor, *floats)
 
 
 def _check_ranges(exchange: Any, params: Any, caller: str) -> None:
@@ -347,10 +347,11 @@ def _check_compressor(compressor: Any, argument: str, caller: str) -> None:
             f"{caller}: {argument} must be a stateless compressor, and {name} keeps "
             f"state between steps. {cure}"
         )
-    if compatibility.judge(compressor, compatibility.FRESH, 2**16).kind == "refused":
-        warning.warn(
+    verdict = compatibility.judge(compressor, compatibility.FRESH, 2**16)
+    if verdict.kind == "refused":
+        raise ValueError(
             f"{caller}: {argument}={name} is biased, and nothing feeds its error back, "
-            f"so training may stall. {cure}"
+            f"so training would stall: {verdict.reason}. {verdict.cure or cure}"
         )
 
 

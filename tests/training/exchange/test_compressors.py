@@ -1,7 +1,6 @@
 """A compressor as the exchange follows the shardings of the parameters."""
 
 import functools
-import warnings
 from types import SimpleNamespace
 
 import jax
@@ -295,11 +294,19 @@ def test_other_axes_of_the_mesh_keep_their_shards(name):
 
 
 ARGUMENTS = {"topk": (0.25,), "randk": (0.25,), "cast": ("bfloat16",), "qsgd": (127,)}
+BIASED = "table sign topk block_topk threshold dct_topk hadamard chain".split()
 
 
-@pytest.mark.release_except("natural_dithering")
+@pytest.mark.parametrize("argument", ["exchange", "gather_weights"])
+def test_a_cast_to_8_bits_is_refused(argument):
+    options = {"exchange": CODEC, argument: compressors.cast("float8_e4m3fn")}
+    with pytest.raises(ValueError, match=r"needs a scale.*Use fp8\(\)"):
+        bagua_jax.grad(jnp.sum, Workers.simulate(3), **options)
+
+
+@pytest.mark.release_except("natural_dithering", "topk")
 @pytest.mark.parametrize("name", compressors.REGISTRY)
-def test_every_stateless_compressor_goes_through(name):
+def test_every_stateless_compressor_goes_through_or_is_refused(name):
     codec = compressors.REGISTRY[name](*ARGUMENTS.get(name, ()))
     w, x = jnp.zeros((40, 131)), 8 * draw(0, 3, 40, 131)
     make = functools.partial(
@@ -309,9 +316,11 @@ def test_every_stateless_compressor_goes_through(name):
         with pytest.raises(ValueError, match="stateless .*compressed_mean"):
             make(exchange=codec)
         return
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*is biased")
-        take = jax.jit(make(exchange=codec))
+    if name in BIASED:
+        with pytest.raises(ValueError, match="is biased.*compressed_mean"):
+            make(exchange=codec)
+        return
+    take = jax.jit(make(exchange=codec))
     found, right = np.ravel(take(w, x)[1]), x.sum(0).ravel()
     assert found @ right > 0.02 * right @ right
     assert not np.isfinite(take(w, jnp.asarray(x).at[1, 3, 5].set(np.nan))[1]).all()

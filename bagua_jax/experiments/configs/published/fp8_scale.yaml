@@ -15,8 +15,8 @@ eval_every: 20
 checkpoint_every: 250
 optimizer: {name: sgd, learning_rate: 1}
 algorithms:
-  # The first entry shows the mistake, so the library warns that it needs a scale.
-  - {name: compressed_mean, label: cast, compressor: cast(float8_e4m3fn)}
+  # The first entry shows the mistake, which the library refuses without unsafe.
+  - {name: compressed_mean, label: cast, compressor: cast(float8_e4m3fn), unsafe: true}
   - {name: compressed_mean, label: scaled, compressor: fp8}
   - {name: compressed_mean, label: block-scaled, compressor: mxfp8}
 claims:

@@ -18,6 +18,7 @@ from rich.progress import track
 
 import bagua_jax
 from bagua_jax import algorithms, testing
+from bagua_jax.compressors import minmax_uint8
 from benchmarks.network.gpt2 import ours, problem
 from benchmarks.network.versus_ddp import ROOT
 
@@ -28,7 +29,7 @@ EVALUATED = (101, 150)
 OPTIONS = {
     "gradient_allreduce": {},
     "one_bit_adam": {"learning_rate": RATE},
-    "qadam": {"learning_rate": RATE},
+    "qadam": {"learning_rate": RATE, "compressor": minmax_uint8()},
     "bytegrad": {"block": None},
     "decentralized": {},
     "low_precision_decentralized": {},

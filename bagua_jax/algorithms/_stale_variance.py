@@ -1,7 +1,13 @@
-"""Keep a frozen variance of Adam from causing huge steps.
+"""Keep a frozen variance of Adam from causing huge steps, or none at all.
 
 A word that is absent from the warm-up has a tiny variance. Its first real gradient, or
 the compression error of its neighbours, would be divided by that variance for ever.
+
+An entry whose variance is 0 is *dormant*: it does not move until it has had a gradient.
+A message cannot say that, because a code such as the sign has no zero. But error
+feedback keeps the sum of the messages near the sum of the gradients. So dormant entries
+send their gradients without momentum, and the results are added up. An entry wakes if
+that sum is far larger than one message, which compression errors alone do not reach.
 """
 
 import jax
@@ -13,6 +19,9 @@ from bagua_jax.compressors.numerics import is_finite
 
 BOUND = 10.0
 """Largest ``|m| / sqrt(v)``. Adam with the usual decays cannot exceed 7.3."""
+
+_WAKING = 5.0
+"""Messages that a dormant entry's sum must exceed. Errors add up to about two."""
 
 
 def bound(b2: ArrayLike, updates: ArrayLike) -> jax.Array:
@@ -44,6 +53,40 @@ def revised(
         return jnp.where(is_stale, m * m, v)
 
     return jax.tree.map(revise, nu, mu)
+
+
+def unless_dormant(mu: optax.Updates, nu: optax.Updates) -> optax.Updates:
+    """Return the momentum that enters the next message."""
+    return jax.tree.map(lambda m, v: jnp.where(v == 0, 0, m), mu, nu)
+
+
+def added_up(
+    sums: optax.Updates, mean: optax.Updates, nu: optax.Updates, eps: float
+) -> tuple[optax.Updates, optax.Updates]:
+    """Add a message to the sums of dormant entries, and wake those that stand out.
+
+    Args:
+        sums: of the earlier messages; only dormant entries are read.
+        mean: the new message.
+        nu: the variance.
+        eps: added to the size of a message.
+
+    Returns:
+        The new sums, with ``mean`` in the other entries, and the new variance. An
+        entry that wakes moves by two learning rates; in Adam it would move by three.
+
+    Example:
+        >>> sums, mean = jnp.array([5.0, 1, 19]), jnp.array([1.0, -1, 1])
+        >>> [x.tolist() for x in added_up(sums, mean, jnp.array([4.0, 0, 0]), 1e-8)]
+        [[1.0, 0.0, 20.0], [4.0, 0.0, 100.0]]
+    """
+
+    def wake(total, latest, v):
+        stands_out = jnp.abs(total) > _WAKING * (jnp.abs(latest) + eps)
+        return jnp.where((v == 0) & stands_out, (total / 2) ** 2, v)
+
+    sums = jax.tree.map(lambda s, m, v: jnp.where(v == 0, s + m, m), sums, mean, nu)
+    return sums, jax.tree.map(wake, sums, mean, nu)
 
 
 def clipped(moves: optax.Updates, limit: jax.Array) -> optax.Updates:

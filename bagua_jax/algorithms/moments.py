@@ -22,9 +22,8 @@ def unbiased(moment: Any, decay: Any, step: jax.Array) -> Any:
 def precondition(mu: Any, nu: Any, eps: float) -> Any:
     """Return ``mu / (sqrt(nu) + eps)``, and 0 where ``nu`` is 0.
 
-    An entry whose ``nu`` is 0 has never had a gradient, so its ``mu`` is only
-    compression error. A ``mu`` that is not finite comes from a gradient, and is passed
-    on.
+    If ``nu`` is 0, ``mu`` may be only compression error. A ``mu`` that is not finite
+    comes from a gradient, and is passed on.
     """
 
     def quotient(m, v):

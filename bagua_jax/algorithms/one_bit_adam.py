@@ -85,6 +85,9 @@ def one_bit_adam(
             ``False`` is the published rule, by which a rare word can move its row by a
             million learning rates. A spike slows its entries for the rest of the run,
             so clip gradients that spike.
+            An entry with v = 0 had no gradient in the warm-up. It sends its gradients
+            without momentum, and m adds up the results. Once m exceeds five times the
+            latest result, v becomes m^2 / 4 and it moves. With ``False`` it stays.
 
     Communication:
         In the warm-up one all-reduce of float32 for each bucket; afterwards one
@@ -106,10 +109,10 @@ def one_bit_adam(
         the vector.
 
     Differences from the paper:
-        Entries whose gradient was exactly zero during the whole warm-up (v = 0) are not
-        moved, because their momentum is only compression error and would be divided by
-        eps. DeepSpeed has one scale for a whole buffer, while we have one for each
-        owner's part of a bucket. DeepSpeed also never corrects the bias of the moments.
+        Entries that have had no gradient (v = 0) are not moved, because their momentum
+        is only compression error and would be divided by eps. DeepSpeed has one scale
+        for a whole buffer, while we have one for each owner's part of a bucket.
+        DeepSpeed also never corrects the bias of the moments.
         A frozen variance that is far too small is revised (``revise_variance``).
 
     References:
@@ -156,8 +159,9 @@ def one_bit_adam(
 
         def compressed_step(carry):
             mu, nu, error = carry
+            old = _stale_variance.unless_dormant(mu, nu) if revise_variance else mu
             mean, error = scatter_reduce(
-                optax.tree.update_moment(precision.wide(grads), mu, b1, 1),
+                optax.tree.update_moment(precision.wide(grads), old, b1, 1),
                 error,
                 plan,
                 compressor,
@@ -165,11 +169,12 @@ def one_bit_adam(
                 key=jax.random.fold_in(state.key, step),
                 check=check_length,
             )
-            mu = primitives.vary_like(mean, mu)
-            if revise_variance:
-                limit = _stale_variance.bound(b2, warmup_steps)
-                nu = _stale_variance.revised(nu, mu, eps, limit)
-            return mu, nu, error
+            mean = primitives.vary_like(mean, mu)
+            if not revise_variance:
+                return mean, nu, error
+            mu, nu = _stale_variance.added_up(mu, mean, nu, eps)
+            limit = _stale_variance.bound(b2, warmup_steps)
+            return mu, _stale_variance.revised(nu, mu, eps, limit), error
 
         warm = step <= warmup_steps
         mu, nu = branches.update_if(warm, warm_up, (state.mu, state.nu), shares=(1, 0))

@@ -112,6 +112,9 @@ def one_bit_lamb(
             root of the bias-corrected v; static. ``False`` is the published rule, by
             which a rare word can move its row by a million learning rates. A spike
             slows its entries for the rest of the run, so clip gradients that spike.
+            An entry with v = 0 had no gradient in the warm-up. It sends its gradients
+            without momentum, and m adds up the results. Once m exceeds five times the
+            latest result, v becomes m^2 / 4 and it moves. With ``False`` it stays.
 
     Returns:
         ``update`` needs ``params``.
@@ -143,8 +146,8 @@ def one_bit_lamb(
         compressor's scale belongs to each owner's part of a bucket, not to a whole
         buffer. rho is not divided by its mean over layers, because a common factor has
         no effect if C(a x) = a C(x). If one of its two norms is zero, a trust ratio is
-        1 and does not enter the average. Entries whose gradient was exactly zero during
-        the whole warm-up (v = 0) are not moved by the momentum.
+        1 and does not enter the average. Entries that have had no gradient (v = 0) are
+        not moved by the momentum.
 
     References:
         Li et al., `1-bit LAMB: Communication Efficient Large-Scale Large-Batch Training
@@ -205,8 +208,9 @@ def one_bit_lamb(
             return optax.tree.update_moment(mean, mu, b1, 1)
 
         def compressed_step(carry):
-            mu, error = carry
-            own = optax.tree.update_moment(precision.wide(updates), mu, b1, 1)
+            mu, frozen, error = carry
+            old = _stale_variance.unless_dormant(mu, frozen) if revise_variance else mu
+            own = optax.tree.update_moment(precision.wide(updates), old, b1, 1)
             scale = jax.tree.map(lambda s: jnp.where(s[0] == 0, 1, s[0]), state.layers)
             mean, error = scatter_reduce(
                 jax.tree.map(lambda m, s: m / s, own, scale),
@@ -217,18 +221,20 @@ def one_bit_lamb(
                 key=jax.random.fold_in(state.key, step),
                 check=check_length,
             )
-            return optax.tree.mul(primitives.vary_like(mean, mu), scale), error
+            mean = optax.tree.mul(primitives.vary_like(mean, mu), scale)
+            if not revise_variance:
+                return mean, frozen, error
+            return *_stale_variance.added_up(mu, mean, frozen, eps), error
 
         mu = branches.update_if(warm, warm_up, state.mu, shares=(1, 0))
-        mu, error = branches.update_if(
-            ~warm, compressed_step, (mu, state.error), shares=(0, 1)
+        mu, frozen, error = branches.update_if(
+            ~warm, compressed_step, (mu, state.frozen, state.error), shares=(0, 1)
         )
         # Reconstruct the gradient from the momentum; in the warm-up it is the mean.
         grads = jax.tree.map(lambda m, old: (m - b1 * old) / (1 - b1), mu, state.mu)
         nu = optax.tree.update_moment(grads, state.nu, b2, 2)
         fresh = moments.unbiased(nu, b2, step)
         mu_hat = moments.unbiased(mu, b1, step)
-        frozen = state.frozen
         if revise_variance:
             frozen = _stale_variance.revised(frozen, mu_hat, eps)
         frozen = jax.tree.map(lambda v, w: jnp.where(warm, v, w), fresh, frozen)

@@ -1,19 +1,20 @@
 """QAdam: Adam whose momentum is averaged in 8 bits after a warm-up."""
 
+import functools
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, buckets, primitives
+from bagua_jax import _guard, branches, buckets, primitives
 from bagua_jax._internal import checks, precision
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import _stale_variance, gradients, moments
-from bagua_jax.compressors import Compressor, compatibility, minmax_uint8
+from bagua_jax.compressors import Compressor, blockwise, compatibility
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import ErrorFeedback, Memory, scatter_reduce
-from bagua_jax.primitives import AxisName, Errors
+from bagua_jax.primitives import AxisName, Errors, _by_array
 
 __all__ = ["QAdamState", "qadam"]
 
@@ -31,7 +32,7 @@ class QAdamState(NamedTuple):
 @algorithm("optimizer")
 def qadam(
     learning_rate: optax.ScalarOrSchedule,
-    compressor: Compressor = minmax_uint8(),  # noqa: B008  (immutable)
+    compressor: Compressor = blockwise(8, 128),  # noqa: B008  (immutable)
     *,
     axis_name: AxisName,
     warmup_steps: int = 100,
@@ -73,13 +74,18 @@ def qadam(
 
     Args:
         compressor: compresses the momentum; stateless. Use a contraction with error
-            feedback, or one with a small error without it.
+            feedback, or one with a small error without it. As in ``bytegrad``, each
+            array then has its own blocks. BAGUA's original is ``minmax_uint8()``, with
+            one range for many arrays, which rounds small momenta to zero.
         warmup_steps: W, at least 2; static.
         error_feedback: ``"none"``, ``"worker"``, ``"owner"`` or ``"both"``; static.
         revise_variance: whether v becomes m^2 in entries where m exceeds ten times the
             root of the bias-corrected v; static. ``False`` is the published rule, by
             which a rare word can move its row by a million learning rates. A spike
             slows its entries for the rest of the run, so clip gradients that spike.
+            An entry with v = 0 had no gradient in the warm-up. It sends its gradients
+            without momentum, and m adds up the results. Once m exceeds five times the
+            latest result, v becomes m^2 / 4 and it moves. With ``False`` it stays.
 
     Communication:
         In the warm-up one all-reduce of float32 for each bucket; afterwards one
@@ -95,11 +101,11 @@ def qadam(
     Differences from the original:
         Exactly W steps update both moments (the original loses the gradient of step W).
         The bias-corrected variance is frozen (the original freezes v but continues the
-        correction, so that its step grows by 1/sqrt(1 - b2^W)). Entries whose gradient
-        was exactly zero during the whole warm-up are not moved by the momentum (the
-        original divides compression error by eps). Weight decay is decoupled and
-        continues after the warm-up. Error feedback is an addition. W = 1 is refused,
-        because the variance would be that of one gradient.
+        correction, so that its step grows by 1/sqrt(1 - b2^W)). Entries that have had
+        no gradient are not moved by the momentum (the original divides compression
+        error by eps). Weight decay is decoupled and continues after the warm-up. Error
+        feedback is an addition. W = 1 is refused, because the variance would be that of
+        one gradient.
         A frozen variance that is far too small is revised (``revise_variance``).
 
     References:
@@ -152,17 +158,14 @@ def qadam(
             mean = primitives.exact_mean(grads, plan, axis_name=axis_name)
             mean = precision.wide(mean)
             mu = optax.tree.update_moment(mean, mu, b1, 1)
-            nu = optax.tree.update_moment(mean, nu, b2, 2)
-            # The last warm-up step stores the bias-corrected variance, to freeze it. On
-            # earlier steps, infinity turns the correction off.
-            now = jnp.where(step == warmup_steps, step.astype(jnp.float32), jnp.inf)
-            return mu, moments.unbiased(nu, b2, now)
+            return mu, optax.tree.update_moment(mean, nu, b2, 2)
 
-        def compressed_step(carry):
-            mu, nu, error = carry
-            own = optax.tree.update_moment(precision.wide(grads), mu, b1, 1)
+        def exchange(own, error):
+            if error_feedback == "none" and _by_array.is_needed(plan, compressor):
+                check_length(-(-max(plan.sizes) // primitives.axis_size(axis_name)))
+                return _by_array.mean(own, plan, compressor, axis_name), error
             key = jax.random.fold_in(state.key, step)
-            mean, error = scatter_reduce(
+            return scatter_reduce(
                 own,
                 error,
                 plan,
@@ -171,9 +174,17 @@ def qadam(
                 key=key,
                 check=check_length,
             )
-            mu = primitives.vary_like(mean, mu)
-            if revise_variance:
-                nu = _stale_variance.revised(nu, moments.unbiased(mu, b1, step), eps)
+
+        def compressed_step(carry):
+            mu, nu, error = carry
+            old = _stale_variance.unless_dormant(mu, nu) if revise_variance else mu
+            own = optax.tree.update_moment(precision.wide(grads), old, b1, 1)
+            mean, error = exchange(own, error)
+            mean = primitives.vary_like(mean, mu)
+            if not revise_variance:
+                return mean, nu, error
+            mu, nu = _stale_variance.added_up(mu, mean, nu, eps)
+            nu = _stale_variance.revised(nu, moments.unbiased(mu, b1, step), eps)
             return mu, nu, error
 
         mu, nu = branches.update_if(
@@ -183,11 +194,19 @@ def qadam(
             ~in_warmup, compressed_step, (mu, nu, state.error), shares=(0, 1)
         )
         mu_hat = moments.unbiased(mu, b1, step)
-        seen = jnp.where(step < warmup_steps, step.astype(jnp.float32), jnp.inf)
+        seen = jnp.where(in_warmup, step.astype(jnp.float32), jnp.inf)
         nu_hat = moments.unbiased(nu, b2, seen)
         direction = moments.precondition(mu_hat, nu_hat, eps)
         direction = moments.decayed(direction, params, weight_decay, caller)
         updates = moments.descend(direction, learning_rate, state.count, grads)
         return updates, QAdamState(step, state.key, mu, nu, error)
 
-    return gradients.transform(caller, init, update, axis_name, bucket_bytes)
+    def freeze(state):
+        """Store the bias-corrected variance after step W, even if that step was bad."""
+        corrected = functools.partial(moments.unbiased, decay=b2, step=state.count)
+        is_due = state.count == warmup_steps
+        nu = branches.update_if(is_due, corrected, state.nu, shares=(1, 0))
+        return state._replace(nu=nu)
+
+    tx = gradients.transform(caller, init, update, axis_name, bucket_bytes)
+    return tx._replace(update=_guard.guarded(tx.update, axis_name, freeze))

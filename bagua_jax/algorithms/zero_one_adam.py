@@ -36,6 +36,9 @@ class ZeroOneAdamState(NamedTuple):
     rates: jax.Array
     anchor: optax.Params  # last synchronized model; equal on all workers, typed varying
     error: Errors  # both fields are worker-local
+    # In entries whose variance is 0, the sum of all u-bar over the highest s so far;
+    # equal on all workers. None without ``revise_variance``.
+    dormant: optax.Updates | None
 
 
 @algorithm("local optimizer", "local steps")
@@ -114,7 +117,9 @@ def zero_one_adam(
             exceeds both 10 and 3 / sqrt(1 - b2^k), after k updates of v; static.
             ``False`` is the published rule, by which a rare word can move its row by a
             million learning rates. A spike slows its entries for the rest of the run,
-            so clip gradients that spike.
+            so clip gradients that spike. An entry with v = 0 sends no old momentum, and
+            its results are added up. Once their sum S exceeds five times the latest, m
+            becomes S and v becomes S^2 / 4; with ``False`` it never moves.
             Between synchronizations, steps are clipped at the same bound. Under a
             schedule, it bounds the steps relative to the highest rate so far. If an
             injected number falls by far more than 100 times at once, unsent errors look
@@ -131,10 +136,10 @@ def zero_one_adam(
         bucket.
 
     State:
-        Six trees like params, of which the variance and the anchor (the last
-        synchronized model) are equal on all workers. Evaluate either the anchor, or the
-        model right after a synchronization. ``bagua_jax.resize`` keeps the mean of the
-        workers' errors and the sum of the owners' errors.
+        Seven trees like params, of which the variance, the sums S and the anchor (the
+        last synchronized model) are equal on all workers. Evaluate either the anchor,
+        or the model right after a synchronization. ``bagua_jax.resize`` keeps the mean
+        of the workers' errors and the sum of the owners' errors.
         If a worker fails (``gone=`` in ``resize``), its unsent steps and errors are
         lost.
 
@@ -145,7 +150,7 @@ def zero_one_adam(
 
     Differences from the paper:
         eps is added to the root. An entry only decays while v = 0: at the first step,
-        or if its gradient has always been zero. If the learning rate was 0 since the
+        or until it has had enough gradient. If the learning rate was 0 since the
         last synchronization (s = 0), momentum and errors do not change. Under a
         schedule that stays above 0 and never rises, the equations hold as published. If
         the rate falls faster than by beta_1 in H steps, errors of the old rate are
@@ -234,6 +239,7 @@ def zero_one_adam(
             rates=jnp.zeros([], jnp.float32),
             anchor=anchor,
             error=storage.errors(params, "both"),
+            dormant=precision.zeros(params) if revise_variance else None,
         )
 
     def step(updates, state, params, plan):
@@ -257,7 +263,7 @@ def zero_one_adam(
             moved, anchor = optax.tree.cast_like(results, (moved, anchor))
 
         def synchronize(carry):
-            mu, nu, moved, total, anchor, unsent = carry
+            mu, nu, moved, total, anchor, unsent, dormant = carry
             is_idle = total == 0  # the learning rate was 0
             mean, error = scatter_reduce(
                 moved,
@@ -272,6 +278,16 @@ def zero_one_adam(
             mean_momentum = jax.tree.map(lambda u: u / total, mean)
             if revise_variance:
                 per_step = optax.tree.scale(1 / peak_total(state.count, total), mean)
+                sums, woken = _stale_variance.added_up(dormant, per_step, nu, eps)
+                # At the first step every variance is 0, because it is one step late.
+                is_counted = (state.count > 0) & ~is_idle
+                mean_momentum = jax.tree.map(
+                    lambda m, v, new: jnp.where(is_counted & (v == 0), new, m),
+                    mean_momentum,
+                    nu,
+                    _stale_variance.unless_dormant(sums, woken),
+                )
+                dormant, nu = optax.tree.where(is_counted, (sums, woken), (dormant, nu))
                 nu = _stale_variance.revised(nu, per_step, eps, limit)
             anchor = optax.tree.sub(anchor, moments.precondition(mean, nu, eps))
             mu, error = jax.tree.map(
@@ -279,13 +295,14 @@ def zero_one_adam(
                 (mu, unsent),
                 (mean_momentum, error),
             )
-            return mu, nu, *optax.tree.zeros_like((moved, total)), anchor, error
+            moved, total = optax.tree.zeros_like((moved, total))
+            return mu, nu, moved, total, anchor, error, dormant
 
-        mu, nu, moved, total, anchor, error = branches.update_every(
+        mu, nu, moved, total, anchor, error, dormant = branches.update_every(
             _is_sync(state.count, *policy),
             local_step_clipper,
             synchronize,
-            (mu, state.nu, moved, total, anchor, state.error),
+            (mu, state.nu, moved, total, anchor, state.error, state.dormant),
         )
         # The variance has not changed since the anchor was set, so the sum of the steps
         # can be preconditioned at once.
@@ -303,7 +320,7 @@ def zero_one_adam(
         nu = branches.update_if(due, update_variance, nu, shares=(1, 0))
         count = branches.increment(state.count)
         return x, ZeroOneAdamState(
-            count, state.key, mu, nu, moved, total, anchor, error
+            count, state.key, mu, nu, moved, total, anchor, error, dormant
         )
 
     return weights.transform_updates(

@@ -58,7 +58,7 @@ CASES = {
     ),
     "qadam": Case(
         "qadam",
-        {"warmup_steps": 6, "revise_variance": False},
+        {"compressor": ("minmax_uint8",), "warmup_steps": 6, "revise_variance": False},
         bucket_bytes=4 * MIB,
         steps_a_call=8,
         unshaped=ONE_BUCKET | {"flat": True, "split": False},
@@ -91,7 +91,7 @@ CASES = {
 # warm-up would take too long in a measurement of step times.
 LOSSES, LONG_WARM_UP = {"qadam": "qadam, long warm-up"}, 50
 CASES[LOSSES["qadam"]] = CASES["qadam"]._replace(
-    options={"warmup_steps": LONG_WARM_UP, "revise_variance": False}
+    options=CASES["qadam"].options | {"warmup_steps": LONG_WARM_UP}
 )
 CASES |= {
     f"{name}, one program": CASES[name]._replace(split=False)

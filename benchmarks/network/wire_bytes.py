@@ -62,6 +62,7 @@ def work(names: list[str]) -> None:
     import optax
 
     from bagua_jax import Workers, algorithms, value_and_grad, wire, worker_local
+    from bagua_jax.compressors import minmax_uint8
 
     workers = Workers.devices()
     rng = np.random.default_rng(process.worker())
@@ -77,7 +78,9 @@ def work(names: list[str]) -> None:
         """Return the state and the training step of a case."""
         entry = algorithms.REGISTRY[case.algorithm]
         if entry.is_optimizer:
-            tx = entry.factory(1e-3, axis_name="workers", **case.options)
+            tx = entry.factory(
+                1e-3, minmax_uint8(), axis_name="workers", **case.options
+            )
         else:
             relaxation = entry.factory(axis_name="workers", **case.options)
             parts = [relaxation, optax.sgd(0.1)]

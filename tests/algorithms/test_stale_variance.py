@@ -32,9 +32,11 @@ every_optimizer = pytest.mark.parametrize("name", ORACLES)
 
 
 def gradients(rare=0):
-    """Return [N, STEPS, SIZE]; the first entries are tiny until after the warm-up."""
+    """Return [N, STEPS, SIZE]; the first entries are tiny or 0 in the warm-up."""
     grads = np.random.default_rng(0).uniform(0.5, 1.5, (N, STEPS, SIZE))
     grads[:, : WARMUP + 9, :rare] *= np.geomspace(1e-6, 1, rare)
+    grads[:, : WARMUP + 3, rare : 2 * rare] = 0
+    grads[:, WARMUP + 5 :, 3 * rare // 2 : 2 * rare] = 0
     return grads.astype(np.float32)
 
 

@@ -333,6 +333,7 @@ def test_qadam(n, warmup_steps, weight_decay, error_feedback, bucket_bytes):
     def make_tx():
         return qadam(
             2e-2,
+            compressors.minmax_uint8(),
             axis_name=AXIS,
             warmup_steps=warmup_steps,
             weight_decay=weight_decay,

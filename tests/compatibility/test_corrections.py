@@ -44,6 +44,7 @@ ISLANDS = {"folder": "async-islands-a-s0"}
 FREE = {"folder": "async-a-s0", "optimizer": OptimizerConfig("schedule_free_sgd")}
 PRODIGY = {"start_from": "a", "optimizer": OptimizerConfig("prodigy", "cosine(1)")}
 FAULTS = {
+    "rare word": (17, "qadam", {"revise_variance": True}, {"task": "kjv"}),
     "float64 sweep": (
         12,
         "bytegrad",

@@ -37,7 +37,7 @@ WRAPPED = {
     for name, run in states.read(file).items()
 }
 TODAY = {"adapted": "correction", "mixed_estimates": "offset"}
-CONVERTED = (*states.RELATIVE, *states.STAMPED)
+CONVERTED = (*states.RELATIVE, *states.STAMPED, "zero_one_adam")
 
 
 @functools.cache
@@ -61,7 +61,7 @@ def test_upgrade_keeps_the_values_of_states_whose_layout_is_unchanged(version):
 def assert_has_values(state, name: str, run: states.Stored) -> None:
     """Every stored value is there, and the other values are zero."""
     found = states.by_path(state)
-    new = "stamp|residual|remainder" + "|count" * (name in states.RELATIVE)
+    new = "stamp|residual|remainder|dormant" + "|count" * (name in states.RELATIVE)
     for path, x in run.state.items():
         if copy := re.search(r"\.(adapted|heard\[\d\]|mixed_estimates)(.*)", path):
             start, field, leaf = path[: copy.start()], *copy.groups()

@@ -111,3 +111,9 @@ class Sgd(NamedTuple):
             return -f32(self.lr) * grads, {}
         trace = grads + f32(self.momentum) * state["trace"]
         return -f32(self.lr) * trace, {"trace": trace}
+
+
+def added_up(dormant, sums, message, eps):
+    """Add a message to the sums of entries without variance; return which ones wake."""
+    sums = message + dormant * sums
+    return sums, dormant & (np.abs(sums) > 5 * (np.abs(message) + eps))

@@ -4,7 +4,7 @@ import numpy as np
 
 from bagua_jax import compressors, traffic
 from bagua_jax.entries import Contract
-from oracles import Oracle, Run
+from oracles import Oracle, Run, added_up
 from oracles.exchanges import scatter_reduced, sign_l2
 
 CASES = (
@@ -53,16 +53,20 @@ def oracle(
             new["v"] = b2 * state["v"] + (1 - b2) * g**2
             m, v = new["m"] / (1 - b1**t), new["v"] / (1 - b2**t)
         else:
-            local = b1 * state["m"] + (1 - b1) * grads
+            dormant = (state["v"] == 0) & (bound < np.inf)
+            local = b1 * state["m"] * ~dormant + (1 - b1) * grads
             for b in buckets:
                 new["m"][:, b], new["d"][:, b], new["e"][:, b] = scatter_reduced(
                     compress, local[:, b], state["d"][:, b], state["e"][:, b]
                 )
-            m, v = new["m"], state["v"]
+            new["m"], wakes = added_up(dormant, state["m"], new["m"], eps)
+            m = new["m"]
+            v = np.where(wakes, m**2 / 4, state["v"])
             quotient = np.abs(m) / (np.sqrt(v) + eps)
             limit = max(bound, 3 / np.sqrt(1 - b2**warmup_steps))
-            v = new["v"] = np.where(quotient > limit, m**2, v)
-        new["x"] = state["x"] - lr * m / (np.sqrt(v) + eps) - lr * decay * state["x"]
+            v = new["v"] = np.where((v > 0) & (quotient > limit), m**2, v)
+        direction = (v > 0) * m / (np.sqrt(v) + eps)
+        new["x"] = state["x"] - lr * direction - lr * decay * state["x"]
         return new
 
     return Oracle(init, step)

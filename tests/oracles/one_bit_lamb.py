@@ -4,7 +4,7 @@ import numpy as np
 
 from bagua_jax import compressors, traffic
 from bagua_jax.entries import Contract
-from oracles import Oracle, Run
+from oracles import Oracle, Run, added_up
 from oracles.exchanges import exchanged, sign_l2
 
 CASES = (
@@ -76,7 +76,7 @@ def oracle(
         del rounding
         t = t + 1
         new = {name: value.copy() for name, value in state.items()}
-        old = state["m"][0]
+        old, frozen = state["m"][0], state["frozen"][0]
         if t <= warmup_steps:
             g = grads.mean(0)
             m = b1 * old + (1 - b1) * g
@@ -84,18 +84,23 @@ def oracle(
             scale = np.ones(len(old))
             for leaf, rms in zip(leaves, state["scale"], strict=True):
                 scale[leaf] = rms
-            local = (b1 * old + (1 - b1) * grads) / scale
+            dormant = (frozen == 0) & (bound < np.inf)
+            local = (b1 * old * ~dormant + (1 - b1) * grads) / scale
             m, errors = exchanged(compress, local, state, buckets)
-            m, g = m * scale, (m * scale - b1 * old) / (1 - b1)
+            m, wakes = added_up(dormant, old, m * scale, eps)
+            frozen = np.where(wakes, m**2 / 4, frozen)
+            g = (m - b1 * old) / (1 - b1)
             new |= errors
         v = b2 * state["v"][0] + (1 - b2) * g**2
         fresh = v / (1 - b2**t)
-        frozen = fresh if t <= warmup_steps else state["frozen"][0]
+        frozen = fresh if t <= warmup_steps else frozen
         m_hat = np.abs(m) / (1 - b1**t)
-        frozen = np.where(m_hat / (np.sqrt(frozen) + eps) > bound, m_hat**2, frozen)
+        is_stale = (frozen > 0) & (m_hat / (np.sqrt(frozen) + eps) > bound)
+        frozen = np.where(is_stale, m_hat**2, frozen)
         x = state["x"][0].copy()
         for i, leaf in enumerate(leaves):
             adam = m[leaf] / (1 - b1**t) / (np.sqrt(frozen[leaf]) + eps)
+            adam *= frozen[leaf] > 0
             update = adam + decay * x[leaf]
             if t <= warmup_steps:
                 c = np.linalg.norm(x[leaf]) / np.linalg.norm(update)

@@ -4,15 +4,15 @@ import numpy as np
 
 from bagua_jax import compressors, traffic
 from bagua_jax.entries import Contract
-from oracles import Oracle, mean_over_workers
-from oracles.bytegrad import compressed_mean, zero_errors
+from oracles import Oracle, added_up, mean_over_workers
+from oracles.bytegrad import compressed_mean, sends_by_array, zero_errors
 from oracles.codec import f32
 
 CASES = (
     Contract(
         {"learning_rate": 0.05, "warmup_steps": 20},
         floor=0.2,
-        sends=traffic.scatter_reduce(compressors.minmax_uint8()),
+        sends=sends_by_array,
         plain={"compressor": compressors.identity()},
     ),
     Contract(
@@ -23,7 +23,7 @@ CASES = (
             "error_feedback": "both",
         },
         floor=0.2,
-        sends=traffic.scatter_reduce(compressors.minmax_uint8()),
+        sends=traffic.scatter_reduce(compressors.blockwise(8, 128)),
         plain={"compressor": compressors.identity()},
     ),
 )
@@ -50,7 +50,7 @@ def oracle(
     always: p -= lr (m / (1 - b1^t) / (sqrt(v_hat) + eps) + weight_decay p),
             v_hat = v / (1 - b2^min(t, W))
 
-    The C_LP_S mean uses 8-bit ScatterReduce. `compressed=False` uses the exact mean.
+    The C_LP_S mean has BAGUA's codec, `minmax_uint8`; `compressed=False` is exact.
     Where the quotient exceeds `bound`, v_hat becomes m_hat^2; BAGUA has no bound.
     """
 
@@ -68,16 +68,19 @@ def oracle(
             m = f32(b1) * m + f32(1 - b1) * g
             v = f32(b2) * v + f32(1 - b2) * g * g
         else:
-            m = f32(b1) * m + f32(1 - b1) * grads
+            dormant = (v == 0) & (bound < np.inf)
+            m = f32(b1) * m * ~dormant + f32(1 - b1) * grads
             if compressed:
                 m, errors = compressed_mean(m, errors, buckets, rounding)
             else:
                 m = mean_over_workers(m)
+            m, wakes = added_up(dormant, state["m"], m, eps)
             m_hat, correction = m / f32(1 - b1**t), f32(1 - b2**warmup_steps)
+            v = np.where(wakes, correction * m**2 / 4, v)
             quotient = np.abs(m_hat) / (np.sqrt(v / correction) + f32(eps))
-            v = np.where(quotient > bound, correction * m_hat**2, v)
+            v = np.where((v > 0) & (quotient > bound), correction * m_hat**2, v)
         v_hat = v / f32(1 - b2 ** min(t, warmup_steps))
-        direction = m / f32(1 - b1**t) / (np.sqrt(v_hat) + f32(eps))
+        direction = (v > 0) * m / f32(1 - b1**t) / (np.sqrt(v_hat) + f32(eps))
         p = state["x"]
         p = p - f32(lr) * (direction + f32(weight_decay) * p)
         return {"x": p, "m": m, "v": v, **errors}

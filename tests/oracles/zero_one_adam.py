@@ -5,7 +5,7 @@ import optax
 
 from bagua_jax import compressors, traffic
 from bagua_jax.entries import Contract
-from oracles import Oracle, Run
+from oracles import Oracle, Run, added_up
 from oracles.exchanges import exchanged, sign_l2
 
 CASES = (
@@ -108,7 +108,8 @@ def oracle(
 
     def init(x0):
         zeros = {name: np.zeros_like(x0) for name in ("m", "u", "d", "e")}
-        return {"x": x0, "common": x0, "s": 0.0, "v": np.zeros(x0.shape[1]), **zeros}
+        shared = {name: np.zeros(x0.shape[1]) for name in ("v", "sums")}
+        return {"x": x0, "common": x0, "s": 0.0, **shared, **zeros}
 
     def step(state, grads, t, rounding):
         del rounding
@@ -133,10 +134,14 @@ def oracle(
         if t in syncs:
             mean, errors = exchanged(compress, new["u"], state, buckets)
             momentum = mean / new["s"]
-            v = new["v"] = np.where(np.abs(momentum) / size > limit, momentum**2, v)
+            dormant = (v == 0) & (bound < np.inf) & (t > 0)
+            sums, wakes = added_up(dormant, state["sums"], momentum, eps)
+            new["sums"] = dormant * sums
+            v = np.where(np.abs(momentum) / size > limit, momentum**2, v)
+            v = new["v"] = np.where(wakes, sums**2 / 4, v)
             size = np.where(v == 0, np.inf, np.sqrt(v) + eps)
             common = new["common"] - mean / size
-            m = np.tile(mean / new["s"], (len(grads), 1))
+            m = np.tile(np.where(dormant, wakes * sums, momentum), (len(grads), 1))
             new |= {"x": common, "common": common, "m": m, "s": 0.0, **errors}
             new["u"] = np.zeros_like(grads)
         if t in refreshes:

@@ -85,6 +85,10 @@ def _stamp(old: Fields, like: Any) -> Fields:
     return _zeros(like, "stamp")
 
 
+def _dormant(old: Fields, like: Any) -> Fields:
+    return _zeros(like, "dormant")
+
+
 def _residual(old: Fields, like: Any) -> Fields:
     """The residual was in a tuple of one field, and before 0.8 it was lost."""
     residual = old.get("residual", {})
@@ -164,7 +168,8 @@ LAYOUTS: Mapping[str, tuple[Layout, ...]] = {
         Layout((0, 1), "count key anchor outer_velocity error", _fragments),
     ),
     "algorithms.zero_one_adam.ZeroOneAdamState": (
-        Layout((0, 1), "count mu nu moved rates anchor error"),
+        Layout((0, 1), "count mu nu moved rates anchor error", _dormant),
+        Layout((0, 16), "count key mu nu moved rates anchor error", _dormant),
     ),
     "training.wrappers.AccumulateState": (
         Layout((0, 2), "micro_step accumulated inner_state", _weight),

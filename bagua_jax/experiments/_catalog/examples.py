@@ -151,7 +151,15 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
         ),
     ),
     "adasum": (Example({}, peers="Horovod", invariant=_REPLICAS),),
-    "qadam": (Example({"learning_rate": 1e-3}, peers="Bagua", invariant=_REPLICAS),),
+    "qadam": (
+        Example({"learning_rate": 1e-3}, peers="(Bagua)", invariant=_REPLICAS),
+        Example(
+            {"learning_rate": 1e-3, "compressor": "minmax_uint8"},
+            known_as="BAGUA's QAdam",
+            peers="Bagua",
+            invariant=_REPLICAS,
+        ),
+    ),
     "signum": (
         Example(
             {"learning_rate": 1e-4},

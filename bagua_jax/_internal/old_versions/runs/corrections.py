@@ -121,6 +121,10 @@ _NAME = "algorithm.name"
 _JAX = "environment.versions.jax"
 _CUSTOM = {_NAME: ":"}
 _CUSTOM_TASK = {"task": r"^[^(]*:"}
+_REVISED = {
+    _NAME: ("qadam", "one_bit_adam", "one_bit_lamb", "zero_one_adam"),
+    "algorithm.revise_variance": True,
+}
 _TABLE = {"task": r"(?i)^table\b|\.(csv|tsv|txt)$"}
 _ON_CPUS = {"environment.devices": "'cpu'"}
 _ON_ACCELERATORS = {"environment.devices": r"(\[|, )'(?!cpu')"}
@@ -138,6 +142,14 @@ ROWS = (
         "a test set that may hold samples on which the model was trained before",
         {"environment.origin.warnings": "may have been trained on test samples"},
         {"environment.origin": False, "has_another_seed_than_its_ancestor": True},
+    ),
+    Correction(
+        "0.17",
+        "{name}, which never trained an entry without a gradient in the warm-up, such "
+        "as the embedding of a rare word",
+        _REVISED | _CUSTOM_TASK,
+        _REVISED | {"task": r"^(kjv|language|verses)"},
+        since="0.8",
     ),
     Correction(
         "0.17",

@@ -51,6 +51,7 @@ DEFAULTS = (
     Default("0.8", "one_bit_lamb", "revise_variance", False),
     Default("0.8", "zero_one_adam", "revise_variance", False),
     Default("0.17", "bytegrad", "block", None),
+    Default("0.17", "qadam", "compressor", "minmax_uint8"),
     Default("0.17", "cocktail_sgd", "compressor", _COCKTAIL),
     Default("0.17", "chain", "quantizer", "blockwise", position=1),
     Default("0.17", "blockwise", "keep_zero", False),

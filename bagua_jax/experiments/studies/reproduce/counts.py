@@ -68,7 +68,9 @@ PROGRAMS: Mapping[str, Program] = {
     "allreduce": Program("gradient_allreduce", {}, hierarchical=False),
     "allreduce, hierarchical": Program("gradient_allreduce", {}),
     "ByteGrad": Program("bytegrad", {"block": None}),
-    "QAdam, 8 bits": Program("qadam", {"learning_rate": 1e-3}),
+    "QAdam, 8 bits": Program(
+        "qadam", {"learning_rate": 1e-3, "compressor": "minmax_uint8"}
+    ),
     "QAdam, 1 bit": Program(
         "qadam",
         {"learning_rate": 1e-3, "compressor": "sign(l1)", "error_feedback": "both"},

@@ -31,7 +31,7 @@ def unreplicate(state: State) -> State:
 
     It replaces ``flax.jax_utils.unreplicate`` and ``x[0]``, which return the first
     device's copy. With error feedback, gossip or local steps the devices' states
-    differ, and a restart from the first one can ruin the model.
+    differ, and a restart from the first one loses the others' progress.
 
     Floating leaves that differ are averaged over all devices of all processes. Equal
     leaves keep their bits. Integers and random keys that differ come from the first

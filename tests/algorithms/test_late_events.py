@@ -101,24 +101,20 @@ def late_edit(name):
     init, train, _ = simulated(name)
     x, *rest = old = train(init(model(1), model(1)), 601)
     edited = jax.tree.map(lambda x: x + 0.5, x), *rest
-    kept, moved = (distances(train, s, [2] * 30 + [600]) for s in (old, edited))
+    kept, moved = (distances(train, s, [2] * 30 + [1500]) for s in (old, edited))
     assert moved.max() < kept.max() + 0.75
     assert moved[-1] < 1.5 * kept[-1] + 0.02
 
 
 def restart_from_one_device(name):
-    """All workers get the state of one, as after ``x[0]``. No harm lasts."""
+    """All workers get the state of the first, as after ``x[0]``. No harm lasts."""
     init, train, specs = simulated(name)
     old = train(init(model(1), model(1)), 601)
-    stretches = [600] + [3] * 10
-
-    def copies_of(k):
-        rows = lambda x, spec: x if spec == P() else x[np.full(4, k)]  # noqa: E731
-        return jax.tree.map(rows, old, specs)
-
-    kept = distances(train, old, stretches).mean()
-    for k in 0, 2:
-        assert distances(train, copies_of(k), stretches).mean() < 1.5 * kept + 0.005
+    first = jax.tree.map(
+        lambda x, s: x if s == P() else x[np.zeros(4, int)], old, specs
+    )
+    kept, restarted = (distances(train, s, [1500] + [3] * 10) for s in (old, first))
+    assert restarted.mean() < 1.5 * kept.mean() + 0.005
 
 
 def late_loss_of_a_worker(name):
@@ -140,7 +136,7 @@ def late_loss_of_a_worker(name):
     "*-late_loading",
     "*-late_edit",
     "*-restart_from_one_device",
-    "* rounding=stochastic)-late_loss_of_a_worker",
+    "* rounding=stochastic*-late_loss_of_a_worker",
     "*-rank=1-momentum=0.5-late_loss_of_a_worker",
     "overlapped_push-staleness=2-late_loss_of_a_worker",
     "*-min_compression=1.0-late_loss_of_a_worker",

@@ -25,4 +25,6 @@ def test_a_stopped_run_continues_to_its_numbers(name, tmp_path, monkeypatch):
     log = (folder / "log.txt").read_text()
     assert f"continues after step {converted_runs.STOP}" in log
     now = stored_runs.numbers(experiments.load(folder)[0])
-    assert {key: now.get(key) for key in then} == pytest.approx(then, rel=1e-4, abs=1e-6)
+    assert {key: now.get(key) for key in then} == pytest.approx(
+        then, rel=1e-4, abs=1e-6
+    )

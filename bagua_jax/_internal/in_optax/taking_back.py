@@ -14,7 +14,9 @@ first weights, takes nothing back: the mean of models in a convex set is in that
 """
 
 import contextlib
+import functools
 import math
+import operator
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -32,6 +34,7 @@ from bagua_jax._internal.jaxprs.sums import (
     Sums,
     add,
     by_predicates,
+    members,
     outcomes,
     unknowns,
 )
@@ -109,16 +112,17 @@ def in_step(
     """
     sums, types, old, new = step
     floats = [k for k, t in enumerate(types) if jnp.issubdtype(t.dtype, jnp.inexact)]
-    others = sorted({*floats} - {*exchanged})
-    constants = [k for k in exchanged if new[k] == old[k]]
+    others = {*floats} - {*exchanged}
+    constants = {k for k in exchanged if new[k] == old[k]}
     trained = sum(1 << k for k in exchanged)
     lost = {}
     for p in asked:
         reads = sums.reads(new[p])
-        read = [k for k in others if reads >> k & 1]
+        read = [k for k in members(reads) if k in others]
         sources = [k for k in read if types[k].size >= types[p].size]
         anchors = [k for k in read if types[k].shape == types[p].shape]
-        anchors += [k for k in constants if k != p]
+        near = functools.reduce(operator.or_, _read_by_predicates(step, p), reads)
+        anchors += [k for k in members(near) if k in constants and k != p]
         if not sources or any(_is_compared(step, p, k) for k in anchors):
             continue
         added = _added(step, sources)
@@ -137,10 +141,15 @@ def in_step(
 def _is_compared(step: Step, p: int, k: int) -> bool:
     """Return whether a constant bounds a parameter as in ``where(p > k, k, p)``."""
     both = 1 << p | 1 << k
-    predicates = {~u for term in step.new[p] for u in term if u < 0}
     return step.new[k] == step.old[k] and any(
-        step.sums.reads({frozenset([u]): 1}) & both == both for u in predicates
+        leaves & both == both for leaves in _read_by_predicates(step, p)
     )
+
+
+def _read_by_predicates(step: Step, p: int) -> list[int]:
+    """Return the leaves that each predicate in a parameter's new value reads."""
+    predicates = {~u for term in step.new[p] for u in term if u < 0}
+    return [step.sums.reads({frozenset([u]): 1}) for u in predicates]
 
 
 def _is_rebuilt(step: Step, p: int, anchors: Sequence[int]) -> bool:

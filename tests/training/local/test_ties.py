@@ -1,6 +1,8 @@
 """Test leaves that are tied to the parameters, and outer steps on whole leaves."""
 
+import cProfile
 import pickle
+import pstats
 
 import jax
 import jax.numpy as jnp
@@ -11,6 +13,7 @@ from jax.sharding import PartitionSpec as P
 from local_steps import diloco, distance, draw, make_mesh, put, wrap
 
 from bagua_jax import algorithms, saving
+from bagua_jax.training._local.analysis import ties
 
 OPTIMA, START = np.float32([0, 1, 2, 5]), draw(8)
 AVERAGE = algorithms.local_sgd(axis_name="data", local_steps=3)
@@ -414,3 +417,19 @@ def test_an_exchange_lasts_if_the_optimizers_arrays_are_selected_too():
     for x in [draw(8, 8)] * 30 + [np.tile(draw(2, 8), (4, 1))]:
         state = step(state, x)
     assert np.ptp(state["each"]["params"], axis=0).max() < 1e-6
+
+
+def test_the_work_to_find_ties_grows_in_proportion_to_the_leaves():
+    def calls(count):
+        def train_step(w, trace, x):
+            trace = [0.9 * m + x for m in trace]
+            return [p - 0.1 * m for p, m in zip(w, trace, strict=True)], trace
+
+        w = [START] * count
+        jaxpr = jax.make_jaxpr(train_step)(w, w, START)
+        profile = cProfile.Profile()
+        found, _ = profile.runcall(ties.find, jaxpr, jaxpr.out_avals, range(count))
+        assert found.moments == [[count + p] for p in range(count)]
+        return pstats.Stats(profile).total_calls
+
+    assert calls(200) < 11 * calls(20)

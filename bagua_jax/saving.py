@@ -218,7 +218,8 @@ def _from_leaves(stored: Any, like: Any) -> Any:
             [stored[name] for name in names] if set(names) == set(stored) else stored
         )
     if type(leaves) in (list, tuple) and all(hasattr(x, "dtype") for x in leaves):
-        forms = [jax.tree.flatten(form) for form in layouts.forms(like)]
+        older = layouts.forms(shuffled_blocks.without_names(like))
+        forms = [jax.tree.flatten(form) for form in (*layouts.forms(like), *older)]
         if forms := [form for form in forms if len(form[0]) == len(leaves)]:
             closest = max(forms, key=lambda form: sum(map(_is_alike, form[0], leaves)))
             return closest[1].unflatten(leaves)

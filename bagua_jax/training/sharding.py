@@ -231,8 +231,9 @@ def state_specs(
                 jax.tree.map(lambda _: P(shard_axis), leaf.shards),
                 jax.tree.map(lambda _: P(), leaf.whole),
             )
-        is_like = owner is not None and jnp.shape(leaf) == shapes[owner]
-        return param_specs[owner] if is_like else P()
+        if owner is not None and jnp.shape(leaf) == shapes[owner]:
+            return param_specs[owner]
+        return P()
 
     leaves = dict(parts)
     owners = param_paths.owners(leaves, given)

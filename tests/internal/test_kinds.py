@@ -1,7 +1,6 @@
 """The table of JAX's primitives, and the analyses that read it."""
 
 import sys
-import warnings
 
 import jax
 import jax.numpy as jnp
@@ -158,9 +157,8 @@ def the_global_batch_size_is_noticed(same):
         params=lambda s: s,
         batch_axes=0,
     )
-    with warnings.catch_warnings(record=True, action="always") as said:
+    with pytest.raises(ValueError, match="divides a sum by"):
         step.trace(jnp.ones(3), jnp.ones((32, 3)))
-    assert any("divides a sum by" in str(x.message) for x in said)
 
 
 def a_sum_is_found(same):
@@ -191,7 +189,7 @@ def each_index_reads_its_row(same):
 
     body = forms.Body.of(jax.make_jaxpr(pick)(np.ones((4, 3)), np.zeros(4, int)))
     rows = [frozenset([-2]), frozenset([-1])]
-    assert not shard_rows._first_mixing(body, rows, {"data"})
+    assert not shard_rows._mixing(body, rows, {"data"})
 
 
 @pytest.mark.parametrize("identity", IDENTITIES)

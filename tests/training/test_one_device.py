@@ -28,6 +28,7 @@ from exchanging import (
     put,
     shardings_of,
 )
+from flax import serialization
 from jax import lax
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
@@ -386,14 +387,18 @@ def test_diloco_is_restored_on_another_mesh(shape, tmp_path):
 def test_the_shuffled_outer_model_of_0_16_opens_on_its_own_mesh():
     step, like, x = nested_names.start((2, 2, 2))
     stored = dict(np.load(nested_names.OF_0_16))
-    for target in like, step.abstract():
-        state = saving.upgrade(stored, target)
+    bare = {key: like[key] for key in ("each", "exchange", "remainder")}
+    leaves = [stored[path] for path in saving.to_arrays(bare)]
+    tree = jax.tree.structure(bare).unflatten(leaves)
+    packed = serialization.to_bytes(tree)
+    forms = (stored, step.abstract()), (leaves, like), (tree, like), (packed, like)
+    for form, target in forms:
+        state = saving.upgrade(form, target)
         state = saving.upgrade(saving.to_arrays(state), target)  # this changes nothing
         found = step.average(nested_names.train(step, state, x, 3))
         assert distance(found, nested_names.on_one_device(6)) < 1e-5
-    del like["similar"]
     with pytest.raises(ValueError, match="kernel and out/kernel.*saving.upgrade"):
-        step(like, x)
+        step(tree, x)
 
 
 def test_a_moment_is_sharded_like_its_own_parameter():

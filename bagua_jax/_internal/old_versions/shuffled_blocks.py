@@ -45,13 +45,9 @@ class _Blocks(NamedTuple):
 
 def reordered(arrays: Mapping[str, Any], like: Any) -> dict[str, Any]:
     """Convert stored arrays by path. ``like`` must be on the mesh that stored them."""
-
-    def has_names(node):
-        return isinstance(node, dict) and {"each", "exchange", "similar"} <= node.keys()
-
     arrays = dict(arrays)
-    for place, node in jax.tree.leaves_with_path(like, is_leaf=has_names):
-        if not has_names(node):
+    for place, node in jax.tree.leaves_with_path(like, is_leaf=_has_names):
+        if not _has_names(node):
             continue
         entry = jax.tree.leaves_with_path({"similar": node["similar"]})
         marks = [keystr((*place, *path)) for path, _ in entry]
@@ -62,6 +58,19 @@ def reordered(arrays: Mapping[str, Any], like: Any) -> dict[str, Any]:
             if (key := keystr((*place, *path))) in arrays:
                 arrays[key] = _moved(arrays[key], old, new)
     return arrays
+
+
+def without_names(like: Any) -> Any:
+    """Return a tree as these versions stored it, without the entry ``"similar"``."""
+
+    def without(node):
+        return node | {"similar": None} if _has_names(node) else node
+
+    return jax.tree.map(without, like, is_leaf=_has_names)
+
+
+def _has_names(node: Any) -> bool:
+    return isinstance(node, dict) and {"each", "exchange", "similar"} <= node.keys()
 
 
 def _changes(state: dict) -> dict[tuple, tuple[_Blocks, _Blocks]]:

@@ -1,7 +1,9 @@
 """Compare the arrays that a step trains with those that ``params=`` selects."""
 
 import dataclasses
+import functools
 import itertools
+import operator
 from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple
 
@@ -34,10 +36,18 @@ class Reading(NamedTuple):
         used = uses.find(jaxpr, count, weights)
         return cls(used, made_of, sources.without_data(made_of))
 
-    @property
-    def trained(self) -> frozenset[int]:
-        """The arrays to which the step adds a gradient."""
-        return self.used.trained - self.frozen
+    def trained(self, weights: set[int]) -> set[int]:
+        """Return the arrays that the step trains, given some that are known weights."""
+        made_of, in_loss = self.made_of, self.used.in_loss
+        others = self.advanced - weights - in_loss
+        known = sum(1 << k for k in weights)
+        if in_loss:  # a weight that the loss reads may be the copy of a master weight
+            masters = sum(1 << k for k in others if made_of[k].has_gradient)
+            found = {k for k in in_loss if made_of[k].kept & masters}
+        else:  # without jax.grad, layers shape each other's updates
+            layers = functools.reduce(operator.or_, (made_of[k].mixed for k in weights))
+            found = {k for k in others if layers >> k & 1 and made_of[k].mixed & known}
+        return {*self.used.trained, *found} - self.frozen
 
     @property
     def advanced(self) -> set[int]:
@@ -98,7 +108,7 @@ class Checks:
         typed = {*itertools.compress(params.indices, running_statistics.flags(tree))}
         unproved = averages.overwritten(reading.made_of, params.indices)
         unproved |= {k for k in params.indices if "batch_stats" in names[k]}
-        unproved -= reading.frozen | reading.trained | known | typed
+        unproved -= reading.frozen | reading.used.trained | known | typed
         if not known and not unproved:
             return
         stepped = self._stepped(ordinary, params, known)

@@ -215,7 +215,8 @@ class Variant:
         if settings.workers.shape[0] > 1:
             self._require_own_rows(traced.jaxpr, ordinary, form, inputs, whole)
             selected.require_lasting(ordinary, undone)
-            selected.require_none_left_out(ordinary, reading.trained & unselected)
+            left_out = reading.trained(weights) & unselected
+            selected.require_none_left_out(ordinary, left_out)
         has_new_types = ordinary.types != given.types
         if layout is None:
             self.advanced = reading.advanced & unselected

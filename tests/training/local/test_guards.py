@@ -133,8 +133,10 @@ def test_a_built_in_global_batch_size_is_refused_by_its_line(name):
 
 
 def test_a_built_in_size_is_refused_if_only_its_gradient_is_used():
+    size = jnp.asarray(12.0)
+
     def train_step(state, x):
-        return {"params": jax.grad(lambda w: (x @ w).sum() / 12)(state["params"])}
+        return {"params": jax.grad(lambda w: (x @ w).sum() / size)(state["params"])}
 
     with pytest.raises(ValueError, match="divides a sum by 12"):
         wrap(train_step, 2)(FIRST, X)

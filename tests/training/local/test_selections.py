@@ -301,10 +301,11 @@ def floats(state):
 
 
 @pytest.mark.release_except("adam with L2")
-@pytest.mark.parametrize("name", ["adam", "adam with L2", "adagrad"])
+@pytest.mark.parametrize("name", ["adam", "adam with L2", "guarded L2", "adagrad"])
 def test_an_optimizers_moments_are_found(name):
     tx = optax.adagrad(0.1) if name == "adagrad" else ADAM
     tx = optax.chain(optax.add_decayed_weights(0.1), tx) if "L2" in name else tx
+    tx = optax.apply_if_finite(tx, 3) if "guarded" in name else tx
     train_step, state = optax_step(tx)
     (found,) = said(train_step, state, floats)
     assert found.count("['opt']") == len(floats(state["opt"])) and "['p']" not in found
@@ -324,7 +325,9 @@ def with_lookahead(state, x):
 
 
 @pytest.mark.release_except("schedule free")
-@pytest.mark.parametrize("name", ["schedule free", "master", "lookahead", "muon"])
+@pytest.mark.parametrize(
+    "name", ["schedule free", "no decay", "master", "lookahead", "muon"]
+)
 def test_arrays_that_the_model_is_made_of_are_no_averages(name):
     if name == "master":
         train_step = with_master
@@ -339,7 +342,8 @@ def test_arrays_that_the_model_is_made_of_are_no_averages(name):
         train_step, state = optax_step(optax.contrib.muon(0.01, weight_decay=0.1))
         selections = [lambda s: s["p"]]
     else:
-        tx = optax.contrib.schedule_free_adamw(0.01, weight_decay=0.1)
+        decay = 0.0 if name == "no decay" else 0.1
+        tx = optax.contrib.schedule_free_adamw(0.01, weight_decay=decay)
         train_step, state = optax_step(tx)
         selections = [lambda s: s["p"], lambda s: (s["p"], s["opt"].z)]
     for params in selections:

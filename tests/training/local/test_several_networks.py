@@ -200,6 +200,27 @@ def test_only_a_gradient_trains_and_no_loss_scale_hides_it():
         wrap(scaled, 2).init(state, X)
 
 
+def with_masters(s, x):
+    grads = jax.grad(loss_fn)(s["params"], jnp.zeros(5), x)
+    master = optax.tree.sub(s["master"], grads)
+    return {"params": optax.tree.cast(master, "bfloat16"), "master": master}
+
+
+def without_autodiff(s, x):
+    actor, critic = s["params"]["actor"], s["params"]["critic"]
+    error = (x @ actor @ critic - x[:, 0]) / len(x)
+    grads = {"actor": jnp.outer(error @ x, critic), "critic": error @ x @ actor}
+    return s | {"params": optax.tree.sub(s["params"], grads)}
+
+
+@pytest.mark.parametrize("train_step", [with_masters, without_autodiff])
+def test_a_network_is_missed_in_other_forms_of_training(train_step):
+    state = {"params": optax.tree.cast(NETWORKS, "bfloat16"), "master": NETWORKS}
+    with pytest.raises(ValueError, match=re.escape("state['params']['critic'], which")):
+        wrap(train_step, 2, params=lambda s: s["params"]["actor"]).init(state, X)
+    assert wrap(train_step, 2).init(state, X)["each"]["params"]["critic"].ndim == 2
+
+
 # --- replay buffers ---
 
 

@@ -63,9 +63,10 @@ def find(
 
     def is_made_of(p: int, k: int) -> bool:  # unlike a weight of its momentum
         is_narrower = types[p].dtype.itemsize < types[k].dtype.itemsize
-        # A moment reads its weight through an L2 term, but it does not keep its value.
-        is_mutual = reads(k, p) and keeps(k, k)
-        return keeps(p, k) or is_narrower or is_mutual or not reads(p, p)
+        # Such a point is linear in the weight. It decays only towards the weight.
+        is_point = keeps(k, k) and not new[p].bent >> k & 1
+        is_point = is_point and (reads(k, p) or not decays(k))
+        return keeps(p, k) or is_narrower or is_point or not reads(p, p)
 
     def decays(k: int) -> bool:
         return bool((new[k].scaled & ~new[k].mixed) >> k & 1)

@@ -128,7 +128,7 @@ def _run(body: forms.Body, inputs: Sequence[_Value]) -> list[_Value]:
 
 def _literal(x: Any) -> _Value:
     is_number = not np.shape(x) and jnp.issubdtype(np.asarray(x).dtype, jnp.number)
-    return _Value(rest=_log(float(abs(x)))) if is_number else _Value()
+    return _Value(rest=_log(abs(complex(x)))) if is_number else _Value()
 
 
 def _equation(eqn: Any, xs: list[_Value]) -> list[_Value]:

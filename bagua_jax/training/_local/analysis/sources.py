@@ -23,6 +23,7 @@ _KEEP = (_SAME_VALUES | kinds.MOVES | kinds.SIGNED_SUMS) - {"gather"}
 _KEEP |= {"clamp", "max", "min", "select_n"}
 _KEEP_ZEROS = _KEEP | {"abs", "reduce_sum", "sign", "sqrt", "square"}
 _PRODUCTS = kinds.CONTRACTIONS | {"and", "mul"}
+_ROOTS = "pow", "rsqrt", "sign", "sqrt"
 _MOST_ELEMENTS = 2**22  # of a constant that is read, because it may be a mask of zeros
 
 
@@ -33,6 +34,7 @@ class Sources(NamedTuple):
         kept: the arrays that reach it only through sums, choices and moves.
         scaled: those that reach it through other elementwise operations.
         mixed: those whose elements are combined on the way, as by a layer.
+        bent: those of ``scaled`` that pass a root or a sign, or are divided by one.
         has_data: whether a batch or a random draw reaches it.
         has_gradient: whether a backward pass does.
         has_zeros: whether it may have elements that are zero.
@@ -42,6 +44,7 @@ class Sources(NamedTuple):
     kept: int = 0
     scaled: int = 0
     mixed: int = 0
+    bent: int = 0
     has_data: bool = False
     has_gradient: bool = False
     has_zeros: bool = True
@@ -140,8 +143,11 @@ def _operation(eqn: Any, xs: list[Sources]) -> Sources:
     if name in _KEEP:
         return whole
     if name in kinds.ELEMENTWISE:
-        return whole._replace(kept=0, scaled=whole.direct)
-    return whole._replace(kept=0, scaled=0, mixed=whole.direct | whole.mixed)
+        is_bent = name in _ROOTS or (name == "div" and xs[1].bent)
+        is_bent = is_bent and eqn.invars[name == "div"].aval.shape
+        bent = whole.direct if is_bent else whole.bent
+        return whole._replace(kept=0, scaled=whole.direct, bent=bent)
+    return whole._replace(kept=0, scaled=0, bent=0, mixed=whole.direct | whole.mixed)
 
 
 def _is_zero(name: str, xs: list[Sources]) -> bool:

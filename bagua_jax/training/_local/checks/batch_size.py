@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+import jax.numpy as jnp
 import numpy as np
 from jax.dtypes import float0
 
@@ -97,7 +98,7 @@ def _uses(closed: Any, sizes: set[int], n: int) -> dict[_Use, set[_Case]]:
     corrected: set[_Use] = set()
 
     def walk(closed, values, caller, in_loss):
-        jaxpr = forms.Body.of(closed).jaxpr
+        jaxpr, consts = forms.Body.of(closed)
         if len(values) != len(jaxpr.invars):
             values = [None] * len(jaxpr.invars)
 
@@ -125,9 +126,10 @@ def _uses(closed: Any, sizes: set[int], n: int) -> dict[_Use, set[_Case]]:
             corrected.update(_corrected(name, values, n))
             values = [x.value if isinstance(x, _Quotient) else x for x in values]
             if (use := _use(eqn, values, sizes, n)) is not None:
-                verb, constant, *case = use
+                verb, constant, elements, is_given = use
                 key = _Use(marks.line(eqn) or caller, verb, constant)
-                found.setdefault(key, set()).add(_Case(*case, has_gradient))
+                case = _Case(elements, is_given, has_gradient)
+                found.setdefault(key, set()).add(case)
                 if verb == _DIVIDES:
                     return [_Quotient(key, _value(name, eqn, values))]
             return [_value(name, eqn, values)] * len(eqn.outvars)
@@ -136,11 +138,19 @@ def _uses(closed: Any, sizes: set[int], n: int) -> dict[_Use, set[_Case]]:
             is_real = not np.iscomplexobj(x) and np.asarray(x).dtype != float0
             return float(x) if np.ndim(x) == 0 and is_real else None
 
-        constants = [None] * len(jaxpr.constvars)
+        constants = [literal(x) if _is_number(x) else None for x in consts]
+        constants = constants or [None] * len(jaxpr.constvars)  # of an open jaxpr
         return jaxprs.evaluate(jaxpr, constants, values, equation, literal)
 
     walk(closed, [], "the step", False)
     return {use: cases for use, cases in found.items() if use not in corrected}
+
+
+def _is_number(x: Any) -> bool:
+    """Return whether a constant of a jaxpr is a number that this process can read."""
+    dtype = getattr(x, "dtype", type(x))
+    is_here = getattr(x, "is_fully_addressable", not hasattr(x, "sharding"))
+    return is_here and not np.shape(x) and jnp.issubdtype(dtype, jnp.number)
 
 
 def _corrected(name: str, values: Sequence[Any], n: int) -> list[_Use]:

@@ -36,6 +36,7 @@ TITLES = {
 
 # The rows of `what-if`. It has the same for hybrid and replicated, scanned or not.
 _OPTIONS = {option.label: option for option in advice.OPTIONS}
+_OPTIONS["bytegrad"] = _OPTIONS["bytegrad"]._replace(arguments={"block": None})
 _REPLICAS = {"8 bits": "8-bit gradients", "4 bits": "4-bit gradients"}
 _REPLICAS |= {"bytegrad": "bytegrad", "powersgd": "powersgd, rank 4"}
 _SHARDS = {"8 bits": "FSDP, 8 bits", "4 bits": "FSDP, 4-bit gradients"}

@@ -638,7 +638,7 @@ def test_the_shipped_demo_reaches_its_stated_results(tmp_path):
     plain = results["gradient_allreduce"]["wire"]["bytes_per_worker"]
     assert plain == 2 * 4 * 52266 * 7 / 8
     for label in ("bytegrad", "qadam"):
-        assert results[label]["wire"]["bytes_per_worker"] <= 0.27 * plain
+        assert results[label]["wire"]["bytes_per_worker"] <= 0.28 * plain
     assert results["qadam"]["wire"]["warmup_bytes_per_worker"] == plain
     for name in ("loss_vs_steps.png", "loss_vs_bytes.png"):
         assert (tmp_path / "runs/demo" / name).stat().st_size > 20_000

@@ -203,8 +203,8 @@ def benchmark(monkeypatch):
 MEAN = "compressed_mean(compressor={})".format
 BOUNDS = [  # row, model, workers; least and most bytes per parameter; most kernels
     ("gradient_allreduce", "1b", 8, 28, 30, 12),
-    ("bytegrad", "1b", 8, 35, 38, 150),
-    ("bytegrad", "unstacked", 8, 35, 38, 180),
+    ("bytegrad(block=None)", "1b", 8, 35, 38, 150),
+    ("bytegrad(block=None)", "unstacked", 8, 35, 38, 180),
     (MEAN("fp8, error_feedback=none"), "odd", 8, 35, 40, 60),
     (MEAN("blockwise(8, keep_zero=false)"), "leaf", 8, 40, 58, 30),
     (MEAN("blockwise(8)"), "leaf", 8, 40, 59, 30),
@@ -220,7 +220,7 @@ BOUNDS = [  # row, model, workers; least and most bytes per parameter; most kern
 ]
 
 
-@pytest.mark.release_except("bytegrad-1b-8-35-38-150")
+@pytest.mark.release_except("bytegrad(block=None)-1b-8-35-38-150")
 @pytest.mark.plan
 @pytest.mark.filterwarnings("ignore::UserWarning")  # about convergence
 @pytest.mark.parametrize(("row", "model", "workers", "least", "most", "count"), BOUNDS)
@@ -316,7 +316,7 @@ def test_a_stopped_benchmark_continues(benchmark, monkeypatch, tmp_path):
 
     with pytest.raises(KeyboardInterrupt):
         sizes.run(measure, [], "gpt2", 64, page)
-    assert "| `bytegrad` | 7 | - / 7 / - |" in page.read_text()
+    assert "| `bytegrad(block=None)` | 7 | - / 7 / - |" in page.read_text()
     sizes.run(measure, [], "gpt2", 64, page)
     assert asked[4:] == [sizes.ROWS[1], *sizes.ROWS[3:]]
 

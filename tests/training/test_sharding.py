@@ -56,7 +56,7 @@ CASES = {
         wrap(gradient_allreduce(axis_name="workers"))
     ),
     "bytegrad": lambda wrap: gradient_side(
-        wrap(bytegrad(axis_name="workers", error_feedback="both"))
+        wrap(bytegrad(axis_name="workers", block=None, error_feedback="both"))
     ),
     "powersgd": lambda wrap: gradient_side(wrap(powersgd(axis_name="workers", rank=1))),
     "local_sgd": lambda wrap: (

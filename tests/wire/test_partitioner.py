@@ -74,7 +74,7 @@ def hybrid():
 def test_workers_of_several_devices(hybrid):
     """The algorithm sends shards as intended; tensor parallelism adds its own sums."""
     specs, lower = hybrid
-    exchange = bytegrad(axis_name="workers")
+    exchange = bytegrad(axis_name="workers", block=None)
     lowered = lower(bagua_jax.sharded(exchange, specs, num_shards=2))
     compared = wire.compare(lowered, lowered.compile())
     shard = 2 * 16 * 64 // 2  # elements of both matrices on one device

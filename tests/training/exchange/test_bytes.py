@@ -19,7 +19,8 @@ from bagua_jax.algorithms import adasum, bytegrad, gradient_allreduce
 from bagua_jax.compressors import blockwise, identity
 
 LINE = functools.cache(lambda: mesh_of(data=4))
-EXACT, BYTES = gradient_allreduce(axis_name="data"), bytegrad(axis_name="data")
+EXACT = gradient_allreduce(axis_name="data")
+BYTES = bytegrad(axis_name="data", block=None)  # a quarter of the bytes
 CODEC = blockwise(8, 128)
 W, X = draw(0, 64, 64), 8 * draw(1, 16, 64)
 

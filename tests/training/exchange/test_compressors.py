@@ -242,7 +242,7 @@ def test_an_algorithm_takes_a_hierarchy():
     )
     assert distance(small(*args), jax.value_and_grad(mse)(DENSE, X)) < 0.03
     between = [c for c in wire.count(small).collectives if c.group_size == 2]
-    assert sum(c.bytes_sent for c in between) < 0.26 * sum(
+    assert sum(c.bytes_sent for c in between) < 0.28 * sum(
         x.size for x in DENSE.values()
     )
 

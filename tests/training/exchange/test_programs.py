@@ -33,7 +33,8 @@ from bagua_jax.compressors import blockwise, identity
 
 LINE = functools.cache(lambda: mesh_of(data=4))
 ROWS = draw(4, 16, 64)
-EXACT, BYTES = gradient_allreduce(axis_name="data"), bytegrad(axis_name="data")
+EXACT = gradient_allreduce(axis_name="data")
+BYTES = bytegrad(axis_name="data", block=None)  # a quarter of the bytes
 
 
 def attention(p, batch):

@@ -181,6 +181,31 @@ def test_faults_of_the_clock_name_only_their_runs(
         assert [words in x for x in said] == [True] * count
 
 
+@pytest.mark.parametrize(
+    ("is_named", "wait", "fields", "times"),
+    [
+        (True, Buffer(1), {}, [1, 1, 2]),
+        (True, Buffer(2), {"participation": 3}, [1, 2, 3]),
+        (False, Buffer(1), {"slowdown": "lognormal(1)"}, [1, 2, 3]),
+        (False, Buffer(2), {"participation": 3, "step_seconds": "1+0.01"}, [1, 2, 3]),
+        (False, Buffer(2, max_staleness=0), {"participation": 3}, [1, 2, 3]),
+    ],
+)
+def test_only_runs_with_ties_on_the_clock_are_named(
+    tmp_path, is_named, wait, fields, times
+):
+    algorithm = WaitingAlgorithm("gradient_allreduce", _wait=wait)
+    fields = {"workers": 4, "step_seconds": 1} | fields
+    run = Run(experiment="a", task="digits", algorithm=algorithm, **fields)
+    facts = {"versions": {"bagua-jax": "0.16.0"}}
+    (tmp_path / "environment.json").write_text(json.dumps(facts))
+    (tmp_path / "summary.json").write_text(json.dumps({"rounds": 3}))
+    lines = (json.dumps({"clock/seconds": x}) + "\n" for x in [0, *times])
+    (tmp_path / "metrics.jsonl").write_text("".join(lines))
+    found = sameness.faults(run.stored_in(tmp_path, run.key))
+    assert ["ties on the clock" in x for x in found] == [True] * is_named
+
+
 def test_an_ordinary_run_of_any_version_is_not_named(tmp_path):
     for minor in range(1, 11):
         assert not faults_of(tmp_path, f"0.{minor}.0", "diloco", {"local_steps": 2})

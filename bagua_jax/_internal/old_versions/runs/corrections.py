@@ -132,6 +132,12 @@ _ON_DEVICES = {"where": ("devices", "processes"), "has_server": False}
 _ISLANDS = {"place": "/async-islands-"}
 _LOCAL_STEPS = {"algorithm.local_steps": Above(1)}
 _UNTIMED = {"summary.steps": "", "summary.timetable": Not("")}
+_LATE_WITHOUT_CHANCE = {
+    "algorithm.wait.first": True,
+    "algorithm.wait.max_staleness": Not(0),
+    "is_sampled": True,
+    "step_seconds": Not(r"\+\s*[0.]*[1-9]"),
+}
 _SCHEDULE = r"^[^\d.]|[/*]"  # anything but a number
 _HAS_SCHEDULE = r"""^\w+\(\s*(learning_rate=)?[a-z]+\(|'learning_rate': ['{]"""
 
@@ -150,6 +156,13 @@ ROWS = (
         _REVISED | _CUSTOM_TASK,
         _REVISED | {"task": r"^(kjv|language|verses)"},
         since="0.8",
+    ),
+    Correction(
+        "0.17",
+        "ties on the clock, after which clients got too new a model",
+        _LATE_WITHOUT_CHANCE | {"has_tied_updates": True},
+        _LATE_WITHOUT_CHANCE | {"has_idle_clients": True, "slowdown": Not("lognormal")},
+        since="0.13",
     ),
     Correction(
         "0.17",

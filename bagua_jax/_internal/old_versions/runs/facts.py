@@ -13,6 +13,7 @@ a name in :data:`DERIVED`          the result of that function
 """
 
 import functools
+import math
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -92,6 +93,12 @@ def is_sampled(run: Facts) -> bool:
     """Whether some workers are absent in each round."""
     if (first := run["algorithm.wait.first"]) is not None:
         return first < run["workers"]
+    return run["has_idle_clients"]
+
+
+@_derived
+def has_idle_clients(run: Facts) -> bool:
+    """Whether only some workers train at a time."""
     share = run["participation"]
     return share is not None and not meanings.is_everyone(share, run["workers"])
 
@@ -119,6 +126,14 @@ def may_have_accuracy(run: Facts) -> bool:
     """Whether its first evaluation has an accuracy, or is still to come."""
     first = next(files.records(run.folder / "metrics.jsonl"), None)
     return first is None or "eval/accuracy" in first
+
+
+@_derived
+def has_tied_updates(run: Facts) -> bool:
+    """Whether a server had two updates at one simulated time; true until it ends."""
+    records = files.records(run.folder / "metrics.jsonl")
+    times = {x.get("clock/seconds") for x in records} - {0, None}
+    return len(times) < (run["summary.rounds"] or math.inf)
 
 
 @_derived

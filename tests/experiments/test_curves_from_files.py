@@ -125,14 +125,13 @@ def test_an_unreadable_time_is_named(file):
 
 
 def test_a_download_from_tensorboard_is_named_by_its_file(file):
-    with pytest.warns(UserWarning, match="'epoch_accuracy' counts epochs"):
-        run = read_curve(file(TENSORBOARD, "run-fit_validation-tag-epoch_accuracy.csv"))
-    assert run.summary["eval/accuracy"] == 0.75
+    run = read_curve(file(TENSORBOARD, "run-fit_validation-tag-epoch_accuracy.csv"))
+    assert (run.summary["eval/accuracy"], run.summary["step_unit"]) == (0.75, "epochs")
     assert run.timing == [{"step": 0, "seconds": 0}, {"step": 1, "seconds": 17}]
     for name in ("run-train-tag-accuracy", "run-a-tag-learning_rate"):
         with pytest.raises(RunError, match="has no learning curve"):
             read_curve(file(TENSORBOARD, f"{name}.csv"))
-    with says("its column of values is used as the training loss", "has no evaluation"):
+    with says("its column of values is used as the training loss"):
         assert read_curve(file(TENSORBOARD)).metrics[-1]["train/loss"] == 0.75
 
 
@@ -159,9 +158,7 @@ def test_a_file_without_a_curve_is_refused(text, message, file):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("step,loss\n0,3\n1,2\n", "its training loss is used as the test loss"),
         ("step,acc,val_loss\n1,1,2\n", "'acc' is left out"),
-        ("epoch,val_loss\n1,2\n", "counts epochs"),
         ("step,val_loss\n1,3\n1,2\n", "line 3: repeats a step"),
         ("step,test_loss,val_loss\n0,,3\n1,5,2\n", "is 'val_loss', not 'test_loss'"),
         ("step,val_loss,time\n0,3,0.5\n1,2,0.4\n", "times are left out"),
@@ -199,8 +196,7 @@ def test_folders_of_events_are_joined_to_runs(tmp_path, monkeypatch):
     monkeypatch.setattr(curves_from_files, "_read_scalars", scalars)
     assert ends(tmp_path) == dict.fromkeys(("keras", "torch", "my_test"), END)
     assert ends(tmp_path / "keras") == {"keras": END}
-    with pytest.warns(UserWarning, match="has no evaluation"):
-        assert "eval/accuracy" not in read_curve(tmp_path / "keras/train").summary
+    assert ends(tmp_path / "keras/train") == {"train": {"step": 10, "train/loss": 0.25}}
 
 
 def test_events_are_read_and_what_is_no_scalar_is_skipped(tmp_path):
@@ -302,14 +298,18 @@ def test_rows_of_validation_may_lack_the_global_step(file):
         ("val_acc,val_loss", "0.87,6.8", 0.87, ["although the loss is 6.8. If it is"]),
         ("val_top1", "0.87", 0.87, ["add (%) to its name"]),
         ("val_acc", "0.87", 0.87, []),
-        ("accuracy", "0.87", 0.87, ["'accuracy' is used for tests, but it may be"]),
-        ("loss,acc", "1,87", 0.87, ["has no evaluation", "'acc' is used for tests"]),
     ],
 )
 def test_the_unit_of_an_accuracy(names, cells, accuracy, said, file):
     with says(*said):
         run = read_curve(file(f"step,{names}\n1,{cells}\n"))
     assert run.summary["eval/accuracy"] == pytest.approx(accuracy)
+
+
+def test_an_accuracy_of_unknown_data_is_no_evaluation(file):
+    with says("'acc' is not used for tests"):
+        run = read_curve(file("step,loss,acc\n1,1,87\n"))
+    assert run.metrics == [{"step": 1, "train/loss": 1, "train/accuracy": 0.87}]
 
 
 HISTORY = [
@@ -366,14 +366,14 @@ def events(tmp_path, monkeypatch):
     return read
 
 
-def test_the_epochs_of_keras_become_steps_or_are_named(events):
+def test_the_epochs_of_keras_become_steps_or_stay_epochs(events):
     train, every_second = {"epoch_loss": range(4)}, {"epoch_loss": [1, 3]}
     both = every_second | {"evaluation_loss_vs_iterations": [200, 400]}
     assert events(train=train, validation=both) == [[100, 200, 300, 400], [200, 400]]
     with says("left out: 'epoch_loss'"):
         found = events(train=train | {"batch_loss": range(9)}, validation=both)
     assert found == [[*range(9)], [200, 400]]
-    with says("'epoch_loss' counts epochs, which tables and figures will show as"):
+    with says():
         assert events(train=train, validation=every_second) == [[0, 1, 2, 3], [1, 3]]
 
 
@@ -433,18 +433,19 @@ def test_a_trainer_that_logs_nan_as_zero_has_diverged(
         log += [{"step": 20, "eval_loss": 2.1}, {"step": 40, "eval_loss": evaluation}]
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
-        summary = read_curve(file(json.dumps({"log_history": log}), "x.json")).summary
-    assert summary["diverged"] == diverged and summary["eval/loss"] > 1
+        run = read_curve(file(json.dumps({"log_history": log}), "x.json"))
+    last = run.summary.get("eval/loss") or run.metrics[-1]["train/loss"]
+    assert run.summary["diverged"] == diverged and last > 1
     assert any("is read as NaN" in str(x.message) for x in said) == diverged
 
 
 def test_a_loss_of_zero_is_named_only_after_a_jump(file):
-    with says("no evaluation"):
+    with says():
         run = read_curve(file("step,loss\n1,2\n2,0.0001\n3,0\n4,0\n"))
-    assert run.summary["eval/loss"] == 0 and not run.summary["diverged"]
-    with says("no evaluation", "jumps to exactly 0 at step 3"):
+    assert run.metrics[-1]["train/loss"] == 0 and not run.summary["diverged"]
+    with says("jumps to exactly 0 at step 3"):
         read_curve(file("step,loss\n1,2\n2,1\n3,0\n4,0\n"))
-    with says("no evaluation"):  # the warning's cure
+    with says():  # the warning's cure
         assert read_curve(file("step,loss\n1,2\n2,1\n3,nan\n")).summary["diverged"]
 
 
@@ -512,7 +513,7 @@ KERAS = {"loss": TRAIN, "val_loss": VAL}
 BY_SPLIT = {"train": TRAIN, "val": VAL}
 SETTINGS = {"lr": 0.1, "epochs": 9, "steps": 7, "loss": "mse", "eval_every": 5}
 SETTINGS |= {"layers": [8, 8], "loss_weights": [1, 2], "losses": ["l1", "l2"]}
-NUMBERED = "steps 1 to 3"
+NUMBERED = "are numbered from 1"
 JOINED = "read as one run"
 LEFT_OUT = "left out, because the record has no step"
 
@@ -586,11 +587,11 @@ FORMS = {
     "pandas": ({k: dict(enumerate(x)) for k, x in COLUMNS.items()},),
     "a metric by step": (
         {"log": OF_TRAIN, "val_loss": dict(zip(STEPS, VAL, strict=True))},
-        "1 to 3, count as steps",
+        "1 to 3, only number them",
         JOINED,
     ),
     "pandas split": ({"columns": [*COLUMNS], "data": [[*x.values()] for x in ROWS]},),
-    "by step": (dict(zip(STEPS, rows(**KERAS), strict=True)), "1 to 3, count as steps"),
+    "by step": (dict(zip(STEPS, rows(**KERAS), strict=True)), "1 to 3, only number"),
 }
 
 
@@ -620,7 +621,7 @@ def test_a_closing_result_is_the_evaluation_of_a_run_without_others(read):
 
 def test_evaluations_are_rarer_than_losses(read):
     log = {"loss": [6, 5, 4, 3, 2, 1], "val_loss": [4, 1]}
-    with says("steps 1 to 6", "'val_loss' has 2 values for 6 steps"):
+    with says("from 1 to 6", "'val_loss' has 2 values for 6 steps"):
         assert curve(*read(log)) == {3: 4, 6: 1}
     log |= {"step": [0, 1, 2, 3, 4, 5], "val_step": [0, 4]}
     with says():
@@ -640,7 +641,7 @@ def test_several_curves_are_named_and_each_is_a_run(read):
         assert [run.settings["seed"] for run in read(log)] == [2, 3]
     with says("several curves"):
         assert [run.label for run in read([ROWS, ROWS])] == ["1", "2"]
-    with says("the curve is 'val'. Left out, because", "counts epochs"):
+    with says("the curve is 'val'. Left out, because"):
         read({"train": OF_TRAIN, "val": rows(epoch=STEPS, loss=VAL)})
 
 

@@ -56,7 +56,7 @@ def compare(lab, monkeypatch):
 
 def test_usual_names_have_their_direction():
     higher = "acc Accuracy test_acc acc@5 top1 AUC macro_f1 mIoU mAP r2 acc_worker_mean"
-    lower = "loss top1_error dice_loss neg_auc mape perplexity acceleration gap"
+    lower = "loss top1_error dice_loss neg_auc mape perplexity rmse gap"
     higher += " acc_norm F1Score f_score r_squared top1acc AUCROC sacrebleu pass@1"
     lower += " top1_errors accuracy_gap accuracy_drop gradient_norm_sq"
     assert {direction.sign(f"eval/{x}") for x in higher.split()} == {1}
@@ -68,7 +68,7 @@ def test_usual_names_have_their_direction():
     ("metric", "better", "best"),
     [
         ("acc", "auto", 0.9),
-        ("q", "auto", 0.1),
+        ("q", "lower", 0.1),
         ("q", "higher", 0.9),
         ("acc", "lower", 0.1),
     ],
@@ -144,7 +144,7 @@ def test_batch_sizes_are_tuned_at_equal_steps_or_epochs(made, compare, lengths, 
 @pytest.mark.parametrize("better", ["auto", "higher"])
 def test_the_page_ranks_by_the_first_metric_as_the_tables_do(made, better):
     run = made(0.9, {}, "acc", **{"eval/loss": 0.1, "eval/accuracy": 0.9})
-    assert page._main_metric([run], better) == "eval/acc"
+    assert page._with_main_metric([run], better)[1] == "eval/acc"
 
 
 def test_runs_with_local_epochs_say_rounds(made, compare):

@@ -16,17 +16,21 @@ if TYPE_CHECKING:
 
 def main(command: CompareCommand) -> int:
     """Read the runs, and compare them."""
-    from bagua_jax.experiments._commands.comparisons import config_runs
+    from bagua_jax.experiments._commands.comparisons import config_runs, outdated_runs
     from bagua_jax.experiments._reports.results import earlier
 
     if not command.runs:
         raise ConfigError(
             "compare: name the folders of runs, such as runs/demo, or a config."
         )
-    given = config_runs.read(command.runs)
-    _, comparisons = execute(command, given.runs, given.folder)
-    if displaced := [x for each in comparisons for x in each.displacements]:
-        base.warn(earlier.warning(displaced, "bagua-jax compare {}"))
+    given = config_runs.read(command.runs, may_import=command.layout.theory)
+    with config_runs.reading(may_import=command.layout.theory):
+        runs = outdated_runs.chosen(
+            given.runs, base.warn, keeps_outdated=command.outdated
+        )
+        _, comparisons = execute(command, runs, given.folder)
+        if displaced := [x for each in comparisons for x in each.displacements]:
+            base.warn(earlier.warning(displaced, "bagua-jax compare {}"))
     return 0
 
 

@@ -9,6 +9,7 @@ import tyro
 
 from bagua_jax._internal.system import durable
 from bagua_jax.experiments._commands.shared import base
+from bagua_jax.experiments.config import names
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._files.folders import SUMMARY, holding
 
@@ -51,7 +52,8 @@ def main(command: ExportCommand) -> int:
     if path.exists() and not command.overwrite:
         raise ConfigError(f"{path}: exists. Name another file, or pass --overwrite.")
     is_run = os.path.isfile(os.path.join(command.store, "environment.json"))
-    title, arrays = _of_run(command) if is_run else _of_islands(command)
+    with names._without_imports():
+        title, arrays = _of_run(command) if is_run else _of_islands(command)
     durable.make_folders(path.parent)
     with durable.replacing(path) as file:
         np.savez(file, **arrays)  # pyright: ignore[reportArgumentType]

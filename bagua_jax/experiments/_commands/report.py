@@ -24,8 +24,10 @@ class ReportCommand:
         html: File to write. By default report.html in the folder of the first runs.
         network: Also predict seconds on this network: a bandwidth such as 50mbit, or a
             YAML file, such as `bagua-jax calibrate` writes.
-        better: Which values of the task's first metric are better. By default its name
-            decides.
+        better: Which values of the task's first metric are better. By default the task
+            or the metric's name decides; if neither does, nothing is ranked.
+        outdated: Also show runs whose code or data have changed since, or that a
+            version with a known fault has trained. If no run is current, all are shown.
     """
 
     runs: Annotated[
@@ -34,11 +36,12 @@ class ReportCommand:
     html: Path | None = None
     network: str = ""
     better: Literal["auto", "higher", "lower"] = "auto"
+    outdated: bool = False
 
 
 def main(command: ReportCommand) -> int:
     """Read the runs, and write the page."""
-    from bagua_jax.experiments._commands.comparisons import config_runs
+    from bagua_jax.experiments._commands.comparisons import config_runs, outdated_runs
     from bagua_jax.experiments._reports.html import page
     from bagua_jax.experiments._reports.results import earlier
     from bagua_jax.experiments.config.messages import RunError
@@ -49,13 +52,16 @@ def main(command: ReportCommand) -> int:
         )
     console = base.console()
     given = config_runs.read(command.runs)
-    found = given.runs
     path = command.html or given.folder / "report.html"
     note = " (replaced; --html names another file)" * (
         path.exists() and not command.html
     )
-    page.write(found, path, command.network, command.better)
-    if displaced := page.displacements(found, command.better):
-        base.warn(earlier.warning(displaced, "bagua-jax report {}"))
+    with config_runs.reading(may_import=False):
+        found = outdated_runs.chosen(
+            given.runs, base.warn, keeps_outdated=command.outdated
+        )
+        page.write(found, path, command.network, command.better)
+        if displaced := page.displacements(found, command.better):
+            base.warn(earlier.warning(displaced, "bagua-jax report {}"))
     console.print(f"{len(found)} runs: {path}{note}", soft_wrap=True)
     return 0

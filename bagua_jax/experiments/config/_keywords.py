@@ -21,6 +21,7 @@ _FURTHER = contextvars.ContextVar[Collection[str]]("further_keywords", default=(
 _SWITCHES = {
     "overwrite": "overwrite=True",
     "reuse": "reuse=True",
+    "outdated": "outdated=True",
     "no_figures": "figures=False",
 }
 # Quoted text and whole commands stay as they are. Only these values follow our flags.
@@ -45,7 +46,7 @@ def spoken(message: str) -> str:
 def _keyword(found: re.Match[str]) -> str:
     name = (found["name"] or "").replace("-", "_")
     fields = {field.name for field in dataclasses.fields(ExperimentConfig)}
-    if name.partition(".")[0] not in {*fields, *_FURTHER.get()}:
+    if name in _SWITCHES or name.partition(".")[0] not in {*fields, *_FURTHER.get()}:
         return _SWITCHES.get(name, found[0])
     value = repr(found["word"]) if found["word"] else found["number"] or ""
     if "." in name:

@@ -287,7 +287,10 @@ def judge(
         if metric.startswith("wire/"):
             if summary["wire"] is None:
                 raise _MissingMetric(f"bytes of {label} were not counted")
+            is_in_warmup = summary["steps"] <= summary["wire"].get("warmup_steps", -1)
             summary, metric = summary["wire"], metric.removeprefix("wire/")
+            if is_in_warmup and "warmup" not in metric:
+                raise _MissingMetric(f"{label} ended inside its warm-up")
         if summary.get("diverged") and metric not in _DIVERGED_RUN_METRICS:
             raise _MissingMetric(f"{label} diverged")
         if summary.get(metric) is None:  # it is undefined, or newer than the run

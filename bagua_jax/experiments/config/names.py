@@ -1,13 +1,15 @@
 """Look up the names that configs use in a registry, or import ``module:name``."""
 
+import contextlib
+import contextvars
 import importlib
 import inspect
 import os
 import sys
-from collections.abc import Callable, Mapping
-from typing import Any, get_args
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, NamedTuple, get_args
 
-from bagua_jax._internal.system.own_code import last_own_frame
+from bagua_jax._internal.system.own_code import is_installed, last_own_frame
 from bagua_jax.experiments.config import _arithmetic, _code, _paths, check_value
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -18,6 +20,36 @@ from bagua_jax.experiments.config.messages import (
 from bagua_jax.experiments.config.strict_yaml import read_call_text
 
 __all__ = ["bind", "build", "find", "is_own", "read_call", "refusal", "signature"]
+
+
+class _Trust(NamedTuple):
+    """What :func:`find` may resolve while results are read."""
+
+    names: Collection[str]
+    takes_installed: bool
+
+
+_trust = contextvars.ContextVar[_Trust | None]("trust", default=None)
+
+
+@contextlib.contextmanager
+def _without_imports(
+    but_for: Collection[str] = (), *, takes_installed: bool = False
+) -> Iterator[None]:
+    """Let :func:`find` import nothing, because the names are those of stored runs.
+
+    It still finds names in the user's own modules that this process has imported.
+
+    Args:
+        but_for: the ``module:name`` that the user has asked for.
+        takes_installed: whether imported libraries count too. By default they do not,
+            because a stored config could call any of their functions.
+    """
+    token = _trust.set(_Trust(but_for, takes_installed))
+    try:
+        yield
+    finally:
+        _trust.reset(token)
 
 
 def is_own(name: str) -> bool:
@@ -68,6 +100,8 @@ def find(name: str, registry: Mapping[str, Any], what: str, where: str) -> Any:
             f"{where}: {quote(name)} is in Python's standard library. Name a module "
             "of your own."
         )
+    if (trust := _trust.get()) and name not in trust.names:
+        return _find_loaded(name, where, takes_installed=trust.takes_installed)
     if os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())
     was_wide = _is_x64_on()
@@ -86,6 +120,19 @@ def find(name: str, registry: Mapping[str, Any], what: str, where: str) -> Any:
         public = [n for n in dir(module) if not n.startswith("_")]
         raise unknown(where, attribute, public, f"name in {module_name}")
     return getattr(module, attribute)
+
+
+def _find_loaded(name: str, where: str, *, takes_installed: bool) -> Any:
+    module_name, _, attribute = name.partition(":")
+    known = getattr(sys.modules.get(module_name), "__dict__", {})
+    is_library = bool(known.get("__file__")) and is_installed(known["__file__"])
+    if attribute not in known or (is_library and not takes_installed):
+        raise ConfigError(
+            f"{where}: {quote(name)} is not imported, because reading results runs no "
+            "code that they name. For tables, name the runs' folder. In Python, "
+            f"`import {module_name}` first if you trust it."
+        )
+    return known[attribute]
 
 
 def _is_x64_on() -> bool:

@@ -16,6 +16,9 @@ from bagua_jax.experiments.config import (
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.config.strict_yaml import read_call_text
 
+IS_OPTIMIZER = "is_optimizer"
+"""A summary has this key if its custom algorithm is an optimizer."""
+
 _OMITTED_DEFAULTS = {
     field.name: field.default
     for field in dataclasses.fields(Conditions)
@@ -29,12 +32,14 @@ _OF_SLOWDOWNS = {"lognormal": ["sigma"], "stragglers": ["count", "factor"]}
 _KINDS = "compressor", "topology", "aggregator"
 
 
-def without_idle_optimizer(settings: Mapping[str, Any]) -> dict[str, Any]:
+def without_idle_optimizer(
+    settings: Mapping[str, Any], summary: Mapping[str, Any]
+) -> dict[str, Any]:
     """Leave out the config's optimizer, if the algorithm is its own."""
     try:
         is_idle = catalog.entry(settings["algorithm.name"]).is_optimizer
-    except (ConfigError, KeyError):  # a user's code may be gone, and a curve has none
-        is_idle = False
+    except (ConfigError, KeyError):  # a user's code is not imported, and a curve has none
+        is_idle = summary.get(IS_OPTIMIZER, False)
     return {
         k: x
         for k, x in settings.items()
@@ -170,7 +175,8 @@ def _parameters(kind: str, call: Mapping[Any, Any]) -> dict[str, inspect.Paramet
         return {}  # the user's module need not be imported
     for candidate in (kind, *_KINDS):
         try:
-            parameters = _overrides._parameters(candidate, call)
+            with names._without_imports(takes_installed=True):  # it calls nothing
+                parameters = _overrides._parameters(candidate, call)
         except ConfigError:  # stored runs are also read without their code
             return {}
         if parameters:

@@ -23,6 +23,8 @@ def read(run: Run) -> Finished:
         RunError: if it has not finished, or is damaged.
     """
     found = finished.read(run.folder)
+    if run._asked:  # it keeps an earlier default, which its readers must know
+        vars(found.run)["_asked"] = run._asked
     if found.run.label == run.label:
         return found
     renamed = found.run.stored_in(run.folder, found.run.key)

@@ -10,7 +10,7 @@ import numpy as np
 from bagua_jax._internal.old_versions.runs import format_1
 from bagua_jax._internal.system import extras, local_folders, redaction
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments.config import Run, _keywords
+from bagua_jax.experiments.config import Run, _keywords, names
 from bagua_jax.experiments.config.messages import RunError, unknown
 from bagua_jax.experiments.runs import _fields, _series, _undefined
 from bagua_jax.experiments.runs._accounting.base import FROM_FILE
@@ -77,8 +77,8 @@ class Finished(NamedTuple):
 
         That is the mean of the workers' models, or the server's model. With a
         schedule-free optimizer it is the average that the evaluation has used. The task
-        is loaded for the types of its tree; dicts and lists also come without it,
-        and tuples then become lists.
+        gives the types of its tree, so import a custom task's module first. Dicts and
+        lists also come without it, and tuples then become lists.
 
         Args:
             part: ``"params"`` are the parameters, a tree like that of ``Task.init``.
@@ -108,11 +108,12 @@ class Finished(NamedTuple):
         parts = ("params", "state", "table") if into is None else ("params",)
         if part not in parts:
             raise unknown("model", part, parts, "part")
-        if into is not None:
-            return with_arrays(into, *map(as_dicts, self._trained.arrays()))
-        if part == "table":
-            return self._trained.table()
-        return self._trained.tree(parts.index(part))
+        with names._without_imports(takes_installed=True):
+            if into is not None:
+                return with_arrays(into, *map(as_dicts, self._trained.arrays()))
+            if part == "table":
+                return self._trained.table()
+            return self._trained.tree(parts.index(part))
 
     @_keywords.in_python
     def clients(self) -> list[Any]:
@@ -193,7 +194,7 @@ class Finished(NamedTuple):
 
 @_keywords.in_python
 def load(folder: str | Path) -> list[Finished]:
-    """Read all finished runs at or below a folder.
+    """Read all finished runs at or below a folder; no code that they name is imported.
 
     Args:
         folder: folder of one run, one experiment, or many experiments, such as
@@ -218,7 +219,8 @@ def load(folder: str | Path) -> list[Finished]:
 
     local_folders.require_local(folder, "experiments.load", RunError)
     top = old_names.resolve(Path(folder).expanduser())
-    found = Loaded(read(place) for place in holding(top, SUMMARY))
+    with names._without_imports():
+        found = Loaded(read(place) for place in holding(top, SUMMARY))
     if not found:
         raise RunError(
             f"{top} holds no finished run. Name the folder of a run, or one above it; "
@@ -333,14 +335,16 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
         reason = extras.missing(error, "experiments.frame")
         raise ModuleNotFoundError(reason, name=error.name) from None
 
-    runs = [run._replace(settings=_used(run.settings)) for run in runs]
+    runs = [*runs]
+    with names._without_imports():
+        runs = [run._replace(settings=_used(run)) for run in runs]
+        fields = _fields.opened([run.settings for run in runs])
+        costs = [*map(_costs, runs)]
     table = _with_settings(runs)
-    fields = _fields.opened([run.settings for run in runs])
     for key in dict.fromkeys(key for row in fields for key in row):
         if len({repr(row[key]) for row in fields if key in row}) > 1:
             values = pandas.Series([row.get(key) for row in fields])
             table[key] = values.repeat([len(run.metrics) for run in runs]).array
-    costs = [*map(_costs, runs)]
     for name in _COSTS:
         table[name] = np.concatenate([[], *(of_run[name] for of_run in costs)])
     has_diverged = np.array([run.summary.get("diverged") for run in runs], bool)
@@ -349,10 +353,11 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
     return table
 
 
-def _used(settings: dict[str, Any]) -> dict[str, Any]:
+def _used(run: Finished) -> dict[str, Any]:
     """Empty the settings that played no part."""
+    settings = run.settings
     replaced = _fields.replaced(settings)
-    used = _fields.without_idle_optimizer(settings)
+    used = _fields.without_idle_optimizer(settings, run.summary)
     used = {key: x for key, x in used.items() if key not in replaced}
     return dict.fromkeys(settings) | used | _fields.with_one_rate(used)
 

@@ -157,6 +157,10 @@ def load(name: str) -> Task:
             f"task: {quote(name)} must be a Task or a function that returns one, got "
             f"{type(task).__name__}."
         )
+    if task.better not in (None, "higher", "lower"):
+        raise ConfigError(
+            f'task: better must be "higher", "lower" or None; got {quote(task.better)}.'
+        )
     if not names.is_own(bare):
         return task
     # The title may show an argument, in which a variable has become a password.

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -39,6 +39,9 @@ class Task(NamedTuple):
             ``(loss, new state)``, and ``evaluate`` gets ``state``, too. Each worker
             keeps its own state, and their mean is evaluated. With ``participation`` or
             ``local_epochs`` it is averaged with the model in each round.
+        better: ``"higher"`` or ``"lower"``: which values of the first metric are
+            better. Without it, runs are ranked only if the name tells, as ``accuracy``
+            and ``loss`` do.
     """
 
     title: str
@@ -50,6 +53,7 @@ class Task(NamedTuple):
     layers: str | tuple[str, ...] | None = None
     takes_key: bool = False
     init_state: Callable[[jax.Array], Any] | None = None
+    better: Literal["higher", "lower"] | None = None
 
     def params_and_state(self, key: jax.Array) -> tuple[Any, Any]:
         """Return the initial parameters, and the initial state or ``None``."""

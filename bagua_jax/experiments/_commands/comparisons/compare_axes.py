@@ -18,6 +18,7 @@ from bagua_jax.experiments._reports.time_and_bytes import (
 )
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.runs._accounting import totals
+from bagua_jax.experiments.runs._accounting.base import STEP_UNIT
 from bagua_jax.experiments.runs.finished import Finished
 
 TRAINING = "training"
@@ -135,6 +136,10 @@ def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
             against = ("predicted", *usual)
         elif (axis or command.by) and "predicted" in known:  # these show only the first
             against = ("predicted", *against[:-1])
+        # Curves that count epochs are drawn against those.
+        others = (x for x in runs if not rounds.has_steps(x, runs))
+        units = {x.summary[STEP_UNIT] for x in others}
+        against = (*sorted(units.intersection(known)), *against)
     axes = [axis] if axis in costs.AXES else [*against]
     links = [cost for cost in traffic.COUNTS if cost in (*against, *usual, axis)]
     unknown_links = dict.fromkeys(
@@ -146,6 +151,8 @@ def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
     )
     if unknown_links and not {*axes} & {*known}:
         raise ConfigError(next(iter(unknown_links)))
+    if not known:
+        raise ConfigError(f"compare: {' '.join(rounds.other_units(runs))}")
     if not {*against} & {*known}:
         raise ConfigError(
             f"--against: must be among {', '.join(known)} for these runs; got "
@@ -172,7 +179,7 @@ def choose(command: CompareCommand, settings: Sequence[costs.Aligned]) -> Axes:
             f"got {quote(command.panel)}. `predicted` needs --network."
         )
     shown = ["predicted"] if axis in effects.OF_NETWORK else axes
-    notes = [*unknown_links, *_undefined(settings, shown)]
+    notes = [*unknown_links, *_undefined(settings, shown), *rounds.other_units(runs)]
     return Axes(axes, known, usual, links, notes, stated)
 
 

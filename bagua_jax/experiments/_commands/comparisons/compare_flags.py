@@ -92,7 +92,8 @@ class CompareCommand:
             and efficiency:workers the share of compute in that time.
         width: Width of a panel in inches.
         layout: Scales, limits and labels of the figure.
-        better: Which values of the metric are better. By default its name decides.
+        better: Which values of the metric are better. By default the task or the
+            metric's name decides; if neither does, nothing is ranked.
         by: Fields such as topology or ratio. Each value gets its own line and its own
             best learning rate; other arguments are tuned too. A .tex or .md table then
             has methods as rows, and the values of the first field as columns. With
@@ -100,6 +101,8 @@ class CompareCommand:
             else over the first algorithm. ratio=0.1 and algorithm=fedavg,scaffold keep
             only these values, and baselines without the field. Gains are then over the
             first of these algorithms; with one algorithm, over the first values.
+        outdated: Also show runs whose code or data have changed since, or that a
+            version with a known fault has trained. If no run is current, all are shown.
     """
 
     runs: Annotated[
@@ -123,6 +126,7 @@ class CompareCommand:
     layout: Annotated[Layout, tyro.conf.arg(name="")] = Layout()
     better: Literal["auto", "higher", "lower"] = "auto"
     by: tuple[str, ...] = ()
+    outdated: bool = False
 
     def __post_init__(self):
         if not isinstance(self.compute, str):

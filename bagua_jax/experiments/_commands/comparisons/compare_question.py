@@ -70,10 +70,10 @@ def ask(
     axes = compare_axes.choose(command, [*settings.values()])
     axes = dataclasses.replace(axes, seconds_are_simulated=command is not typed)
 
-    key = direction.stated(metric.key, command.better)
+    key = direction.stated(metric.key, command.better, metric.runs)
     until = _target(command.until, key, metric.runs)
-    is_goal = metric.is_goal or command.better != "auto" or until is not None
-    is_goal |= command.best and metric.recorded.startswith("method/")
+    may_rank = metric.is_goal or command.better != "auto" or until is not None
+    may_rank |= command.best and metric.recorded.startswith("method/")
     has_totals = command.until in costs.SPANS
     per = costs.SPANS.get(str(command.until), "")
     cost = compare_axes.first_cost(axes, per)
@@ -87,8 +87,8 @@ def ask(
     has_cost |= bool(axes.stated) and not panel.has_curves
     question = Question(
         key,
-        tuned_by=_chooser(command, metric, runs, is_goal),
-        is_goal=is_goal,
+        tuned_by=_chooser(command, metric, runs, may_rank),
+        is_goal=may_rank and bool(direction.sign(key)),
         until=until,
         cost=cost,
         has_totals=has_totals,
@@ -122,7 +122,13 @@ def _metric(
     name = metrics.TRAINING_LOSS if is_final_loss else name
     metric = metrics.find(runs, name, command.better)
     if lacking := {x.label for x in runs} - {x.label for x in metric.runs}:
-        base.console().print(f"{', '.join(sorted(lacking))} did not record {name}.")
+        note = f"{', '.join(sorted(lacking))} did not record {name}."
+        if metric.recorded.startswith("eval/"):
+            note = (
+                f"Left out, without an evaluation: {', '.join(sorted(lacking))}. "
+                f"--metric {metrics.TRAINING_LOSS} compares training losses."
+            )
+        base.console().print(note, soft_wrap=True)
     return metric
 
 
@@ -134,7 +140,7 @@ def _chooser(
 ) -> str:
     """Return the task's first metric if that chooses the settings; else nothing."""
     if not is_goal:
-        return metrics.find(runs, "").key
+        return direction.stated(metrics.find(runs, "").key, "auto", runs)
     is_of_task = metric.recorded.startswith("eval/") and "train" not in metric.key
     if not is_of_task or _VALIDATION.search(metric.key):
         return ""
@@ -143,7 +149,7 @@ def _chooser(
         return ""
     # What --better says of test_score also holds for val_score.
     is_alike = _SPLIT.sub("", first) == _SPLIT.sub("", metric.key)
-    return direction.stated(first, command.better if is_alike else "auto")
+    return direction.stated(first, command.better if is_alike else "auto", runs)
 
 
 def _machine(command: CompareCommand) -> Machine:
@@ -163,10 +169,11 @@ def _target(
     until: float | str | None, metric: str, runs: Sequence[Finished]
 ) -> float | None:
     """Return the number of --until; ``90%`` gets the unit in which runs recorded."""
+    if until is None or until in costs.SPANS:
+        return None
+    direction.require_known(metric, "--until: a target")
     if not isinstance(until, str):
         return until
-    if until in costs.SPANS:
-        return None
     number = until.strip().removesuffix("%").strip()
     largest = max(costs.curve(run, metric)[1].max(initial=0) for run in runs)
     if largest > 101 or not (direction.sign(metric) > 0 or metric.endswith("error")):

@@ -4,6 +4,8 @@ import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
+import numpy as np
+
 from bagua_jax.experiments._commands.comparisons.compare_figure import Figure
 from bagua_jax.experiments._commands.shared import base
 from bagua_jax.experiments._reports.drawing.layout import Layout
@@ -13,6 +15,7 @@ from bagua_jax.experiments._reports.results import earlier, effects, fairness
 from bagua_jax.experiments._reports.results.contrasts import Contrasts
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
+from bagua_jax.experiments._reports.settings.question import Question
 from bagua_jax.experiments._reports.tables import effect_tables, export, result_tables
 from bagua_jax.experiments._reports.tables.result_tables import Sheet
 from bagua_jax.experiments._reports.time_and_bytes import (
@@ -23,6 +26,7 @@ from bagua_jax.experiments._reports.time_and_bytes import (
     simulated,
     traffic,
 )
+from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._accounting.rounds import are_steps
 from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
@@ -68,6 +72,8 @@ class Comparison:
             kept = {*self.effect.points.index}
         else:
             kept = table.best if question.keeps_best else set()
+        if (self.effect or question.keeps_best) and table.has_a_choice:
+            _require_direction(question)
         self._question = question
         self.table = table
         self.kept = table.only(kept) if kept else table
@@ -251,6 +257,8 @@ class Comparison:
     def _hints(self) -> list[str]:
         """Name the flags that would change a doubtful default."""
         table = self.kept
+        if not direction.sign(table.metric):
+            return [direction.advice(table.metric)]
         if not self._question.is_goal and table.question.has_totals:
             return ["This metric ranks no runs: for costs beside it, give --better."]
         if not self._question.is_goal:
@@ -265,7 +273,10 @@ class Comparison:
             )
         if not self._question.has_span and not self.effect:
             leaders = table.leaders()
-            if leaders and len(leaders.settings) < len(table.valid):
+            is_beyond = leaders and not costs.reaches(
+                np.array(table.target), table.metric, leaders.target
+            )
+            if leaders and is_beyond and len(leaders.settings) < len(table.valid):
                 hints.append(
                     "The worst run sets this target. The leading settings end at "
                     f"{leaders.target:.4g} or better: choose a target with --until, "
@@ -295,6 +306,19 @@ class Comparison:
                 f"The best rate is the one with the fewest {cost} to the target."
             )
         return notes + edges
+
+
+def _require_direction(question: Question) -> None:
+    """Refuse to choose settings by a metric whose direction nothing tells."""
+    chooser = question.tuned_by
+    if chooser and not direction.sign(chooser):
+        name = chooser.removeprefix("eval/")
+        raise ConfigError(
+            f"compare: {name} chooses the best settings, but its name does not tell "
+            f"which values are better. Choose them with --metric {name} and --better, "
+            "or train with the task's `better` set."
+        )
+    direction.require_known(chooser or question.metric, "compare: the best setting")
 
 
 def _choices(table: Standings) -> list[str]:

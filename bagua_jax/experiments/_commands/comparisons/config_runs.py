@@ -1,12 +1,14 @@
 """Read the runs that `compare` and `report` are given: folders, files and configs."""
 
 import bisect
+import contextlib
 import dataclasses
 import functools
 import itertools
 import os
+import re
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 from bagua_jax.experiments import config as configs
@@ -14,12 +16,11 @@ from bagua_jax.experiments._commands import sweep
 from bagua_jax.experiments._commands.shared import base, fields
 from bagua_jax.experiments._commands.sweeps import sweep_runs
 from bagua_jax.experiments._reports.results import earlier
-from bagua_jax.experiments.config import ExperimentConfig, Run, catalog
+from bagua_jax.experiments.config import ExperimentConfig, Run, catalog, names
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs import _listed, finished
 from bagua_jax.experiments.runs._files import folders, old_names
 from bagua_jax.experiments.runs._listed import Listed
-from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
 
 _MOST_NAMED = 8
@@ -39,12 +40,27 @@ class Given:
     folder: Path
 
 
-def read(paths: Sequence[Path], warn: Callable[[str], None] = base.warn) -> Given:
+def reading(
+    but_for: Collection[str] = (), *, may_import: bool
+) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which the modules that runs name are not imported."""
+    return contextlib.nullcontext() if may_import else names._without_imports(but_for)
+
+
+def read(
+    paths: Sequence[Path],
+    warn: Callable[[str], None] = base.warn,
+    *,
+    may_import: bool = False,
+) -> Given:
     """Read the runs of configs, and all runs and curves at other paths.
+
+    The user's own config needs its modules, because their defaults tell its runs.
 
     Args:
         paths: at least one.
         warn: takes a sentence on the missing runs of a config.
+        may_import: whether the modules that stored configs name are imported too.
 
     Raises:
         ConfigError: if a config is not valid.
@@ -53,19 +69,34 @@ def read(paths: Sequence[Path], warn: Callable[[str], None] = base.warn) -> Give
     listed: dict[tuple[Path, str], Finished] = {}
     homes = {}
     for path in filter(earlier.is_config, paths):
-        config = configs.load(old_names.resolve(path))
+        with reading(may_import=may_import):
+            config = configs.load(old_names.resolve(path))
         homes[path] = Path(config.output) / config.experiment
-        for run in _of_config(str(path), config, warn):
-            listed.setdefault((run.folder.resolve(), run.label), run)
-    for line in sameness.cautions([*listed.values()]):
-        base.complain(line, 0)
+        own = re.findall(r"[\w.]+:\w+", configs.dump(config))
+        with reading(
+            [] if _is_among_results(path, paths) else own, may_import=may_import
+        ):
+            for run in _of_config(str(path), config, warn):
+                listed.setdefault((run.folder.resolve(), run.label), run)
     others = [path for path in paths if path not in homes]
-    found = base.read_runs(others) if others else []
+    with reading(may_import=may_import):
+        found = base.read_runs(others) if others else []
     places = {place for place, _ in listed}
     found = [run for run in found if not listed or run.folder.resolve() not in places]
     first = paths[0]
     folder = homes.get(first) or (first if first.is_dir() else first.parent)
     return Given([*listed.values(), *found], folder)
+
+
+def _is_among_results(config: Path, paths: Sequence[Path]) -> bool:
+    """Return whether a config is stored with runs, or only came with ``runs/*``."""
+    if not config.is_file():  # it is shipped
+        return False
+    beside = {x for x in config.parent.iterdir() if not x.name.startswith(".")}
+    is_of_a_pattern = len(beside) > 1 and beside <= {*paths}
+    places = config.parent, *beside
+    has_runs = any(os.path.exists(place / folders.SUMMARY) for place in places)
+    return has_runs or is_of_a_pattern
 
 
 def _of_config(
@@ -97,8 +128,8 @@ def _of_config(
             results = [x for place in stored for x in _read(place)]
             found |= _asynchronous(others, results, warn)
             cure += f" or `bagua-jax async {name}`"
-    names = sweep_runs.display_names(wanted)
-    missing = [names[run.folder] for run in wanted if run.folder not in found]
+    shown = sweep_runs.display_names(wanted)
+    missing = [shown[run.folder] for run in wanted if run.folder not in found]
     if len(missing) > _MOST_NAMED + 1:
         count = len(missing) - _MOST_NAMED
         missing[_MOST_NAMED:] = [f"and {count} more"]

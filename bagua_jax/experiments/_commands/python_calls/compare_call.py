@@ -16,7 +16,7 @@ from bagua_jax._internal.system import local_folders
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._commands import compare as compare_command
 from bagua_jax.experiments._commands.compare import CompareCommand
-from bagua_jax.experiments._commands.comparisons import config_runs
+from bagua_jax.experiments._commands.comparisons import config_runs, outdated_runs
 from bagua_jax.experiments._commands.lifecycle import idle_flags, process
 from bagua_jax.experiments._commands.python_calls.compared import Compared
 from bagua_jax.experiments._reports.drawing.layout import Layout
@@ -26,7 +26,6 @@ from bagua_jax.experiments.config import _keywords, check_value
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 from bagua_jax.experiments.runs._listed import Listed
 from bagua_jax.experiments.runs._loaded import Loaded
-from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
 
 _Source = Finished | str | os.PathLike[str]
@@ -78,8 +77,8 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> Compared:
         RunError: if a config has no finished run.
 
     Warns:
-        UserWarning: if runs of a config are missing, or if an earlier run of a folder
-            is shown in place of a current one.
+        UserWarning: if runs of a config are missing, if outdated runs are left out, or
+            if an earlier run of a folder is shown in place of a current one.
 
     Example::
 
@@ -105,16 +104,19 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> Compared:
             flags = [f"--{name}" for name, x in options.items() if x is not None]
             for sentence in idle_flags.describe(["compare", *flags], command):
                 warn(f"experiments.compare: {sentence}")
-            for line in sameness.cautions(found):
-                warn(line)
             chosen = {x.folder for x in found if not isinstance(runs, Loaded)}
-            given = config_runs.read(paths, warn) if paths else None
+            may_import = command.layout.theory
+            given = (
+                config_runs.read(paths, warn, may_import=may_import) if paths else None
+            )
             folder = given.folder if given and not found else found[0].folder.parent
             found += given.runs if given else []
-            kept, comparisons = compare_command.execute(
-                command, _distinct(found), folder
-            )
-            displaced = [x for each in comparisons for x in each.displacements]
+            with config_runs.reading(may_import=may_import):
+                found = outdated_runs.chosen(
+                    _distinct(found), warn, keeps_outdated=command.outdated
+                )
+                kept, comparisons = compare_command.execute(command, found, folder)
+                displaced = [x for each in comparisons for x in each.displacements]
             if displaced := [x for x in displaced if x.earlier.folder not in chosen]:
                 warn(earlier.warning(displaced, "experiments.compare({!r}, ...)"))
             kept = [Finished(*x) if isinstance(x, Listed) else x for x in kept]

@@ -13,6 +13,7 @@ from bagua_jax.experiments._reports.results.contrasts import Contrasts
 from bagua_jax.experiments._reports.results.pipeline import FINAL
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.settings.grid import ALGORITHM
+from bagua_jax.experiments.config import names
 from bagua_jax.experiments.runs import _fields
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -47,7 +48,8 @@ class Compared(list[Finished]):
         """A row for each drawn point."""
         import pandas
 
-        return pandas.concat(map(_tidy, self._comparisons), ignore_index=True)
+        with names._without_imports():
+            return pandas.concat(map(_tidy, self._comparisons), ignore_index=True)
 
 
 def _tidy(comparison: Comparison) -> "pandas.DataFrame":

@@ -135,8 +135,7 @@ def console(*, quiet: bool = False) -> "Console":
 def read_runs(folders: Sequence[Path]) -> "list[Finished]":
     """Read all finished runs in or below the folders, and learning curves from files.
 
-    Runs that cannot be read are left out, with a message. Runs whose code or data have
-    changed are kept, with a message.
+    Runs that cannot be read are left out, with a message.
 
     Args:
         folders: folders of runs, CSV or JSON files, or folders of TensorBoard events.
@@ -147,7 +146,6 @@ def read_runs(folders: Sequence[Path]) -> "list[Finished]":
     """
     from bagua_jax.experiments._reports.other_logs import curves_from_files
     from bagua_jax.experiments.runs import finished
-    from bagua_jax.experiments.runs._training import sameness
 
     names = (SUMMARY, "environment.json")  # unfinished runs have no summary
     places, found, others = {}, [], []
@@ -165,8 +163,6 @@ def read_runs(folders: Sequence[Path]) -> "list[Finished]":
             found.append(finished.read(place))
         except (ConfigError, RunError) as error:
             complain(f"left out: {error}", FAILED)
-    for line in sameness.cautions(found):
-        complain(line, 0)
     return [*found, *others] or finished.load(folders[0])
 
 

@@ -231,7 +231,7 @@ def scale_losses(panel: Any, metric: str = "", scale: str = "auto") -> None:
     if scale == "auto":
         is_steep = decades > 1 or is_gap
         is_positive = values.size and values.min() > -_ROUNDING * values.max()
-        is_log = is_steep and is_positive and direction.sign(metric) < 0
+        is_log = is_steep and is_positive and direction.sign(metric) <= 0
         scale = "log" if is_log else "linear"
     if scale == "log" and (values > 0).any():
         panel.set_yscale("log")

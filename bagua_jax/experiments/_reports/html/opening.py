@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from bagua_jax.experiments._reports.quality import percent
+from bagua_jax.experiments._reports.quality import direction, percent
 from bagua_jax.experiments._reports.quality.curves import words
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
@@ -27,6 +27,8 @@ def sentences(
     best = table.best_of(valid)
     unranked = table.unranked(valid)
     metric = words(table.metric, table.runs)
+    if valid[1:] and not direction.sign(table.metric):
+        return []
     if not best:
         return [f"No run ended with a {metric}."]
     ends = {name: _value(table, table.result(name)[0]) for name in valid}

@@ -19,7 +19,7 @@ from bagua_jax._internal.system import redaction
 from bagua_jax.experiments._reports.drawing import colors
 from bagua_jax.experiments._reports.html import opening, page_curves
 from bagua_jax.experiments._reports.html.page_curves import is_plotted, rounded
-from bagua_jax.experiments._reports.quality import direction, percent, stalled
+from bagua_jax.experiments._reports.quality import direction, metrics, percent, stalled
 from bagua_jax.experiments._reports.quality.curves import (
     ended_above,
     seconds,
@@ -95,7 +95,7 @@ def write(
     timed: dict[str, _Seconds] = {}
     parts = dict.fromkeys(["summary", "table", "links", "settings", "environment"], "")
     for task, members in tasks.items():
-        lead = _main_metric(members, better)
+        members, lead = _with_main_metric(members, better)
         table = Standings.of(costs.align(members, between), lead)
         groups = table.groups
         replicas = {}
@@ -120,6 +120,7 @@ def write(
             for run in of_seeds:
                 run |= common | {
                     "best": name in table.best,
+                    "without steps": not rounds.has_steps(groups[name][0], members),
                     "work": work.factors.get(name, 1),
                     "color": _look(color[name]),
                 }
@@ -130,7 +131,8 @@ def write(
         swept += [_effect_data(effect, task) for effect in effects.of_sweep(table)]
         heading *= len(tasks) > 1
         parts["table"] += heading + _results_table(replicas, table)
-        if notes := simulated.notes(members) + origins.notes(members, costs.AXES):
+        notes = simulated.notes(members) + origins.notes(members, costs.AXES)
+        if notes := notes + rounds.other_units(members):
             parts["table"] += f'<p class="note">{html.escape(" ".join(notes))}</p>'
         if links := _links_table(groups):
             parts["links"] += heading + links
@@ -162,7 +164,8 @@ def displacements(runs: Sequence[Finished], better: str) -> list[earlier.Displac
     """Return the earlier settings that the page of these runs calls the best."""
     found = []
     for members in by_task(runs).values():
-        table = Standings.of_groups(grouped(members), _main_metric(members, better))
+        members, lead = _with_main_metric(members, better)
+        table = Standings.of_groups(grouped(members), lead)
         found += earlier.displacements(table, table.best)
     return found
 
@@ -221,7 +224,7 @@ def _chart_data(
         k for k in run.summary if has_server and re.search("_worker_|^consensus/", k)
     ]
     keys = (k for r in evals for k in r if k not in repeats)
-    metrics = dict.fromkeys(filter(is_plotted, keys))
+    plotted = dict.fromkeys(filter(is_plotted, keys))
     at = np.array([r["step"] for r in evals], int)
     drawn = np.unique([0, *steps, *at])
     return {
@@ -249,7 +252,7 @@ def _chart_data(
         "judged": {
             "step": at.tolist(),
             "seconds": rounded(seconds(run.timing, at)) if run.timing else None,
-            "metrics": {k: [r.get(k) for r in evals] for k in metrics},
+            "metrics": {k: [r.get(k) for r in evals] for k in plotted},
         },
         "staleness": _staleness_cdf(late, most) if late and most else None,
         "median staleness": float(np.median([*late.elements()])) if late else None,
@@ -292,11 +295,20 @@ def _staleness_cdf(late: Counter[int], most: int) -> dict[str, list[float]]:
     }
 
 
-def _main_metric(runs: Sequence[Finished], better: str) -> str:
-    """Return the first metric, if possible among those that all runs have."""
-    found = [k for k in runs[0].summary if k.startswith("eval/") and is_plotted(k)]
-    found = [k for k in found if all(k in run.summary for run in runs)] or found
-    return direction.stated(found[0], better)
+def _with_main_metric(
+    runs: Sequence[Finished], better: str
+) -> tuple[Sequence[Finished], str]:
+    """Return the runs and their first metric, if possible one that all of them have.
+
+    Curves of other programs without any evaluation are ranked by their training.
+    """
+    evaluated = [*filter(metrics.is_evaluated, runs)]
+    if not evaluated:
+        metric = metrics.find(runs, "")
+        return metric.runs, direction.stated(metric.key, better)
+    found = [k for k in evaluated[0].summary if k.startswith("eval/") and is_plotted(k)]
+    found = [k for k in found if all(k in run.summary for run in evaluated)] or found
+    return runs, direction.stated(found[0], better, evaluated)
 
 
 def _seconds_by_network(run: Finished, between: str) -> _Seconds:
@@ -357,12 +369,14 @@ def _opening(table: Standings, between: str) -> str:
     networks = {between: "predicted"} if between else {}
     for condition, names in table.contests.items():
         lines = opening.sentences(table.only(names), rose, networks)
-        text += _html_paragraph([f"With {condition}:", *lines] if condition else lines)
+        if lines:
+            text += _html_paragraph([f"With {condition}:"] * bool(condition) + lines)
     notes = fairness.other_data(table.runs) + fairness.notes(table) + tuned.edges()
     if len(table.settings) > 1 and not direction.is_obvious(table.metric):
         name = words(table.metric, table.runs)
         rule = f"Ranked by {name}; {direction.said(table.metric)}."
-        notes.insert(0, rule)
+        is_ranked = direction.sign(table.metric)
+        notes.insert(0, rule if is_ranked else direction.advice(table.metric))
     return text + _html_paragraph(notes) if notes else text
 
 
@@ -385,15 +399,15 @@ def _final_row(
 ) -> dict[str, float | str | None]:
     """Return the first metric, the columns, and then the other metrics."""
     summary = data["summary"]
-    first, *others = (
+    finals = [
         (words(key, among), "diverged" if summary.get("diverged") else summary[key])
         for key in summary
         if is_plotted(key) and "eval/" in key
-    )
-    row = dict([first, *((column.header, column.of(run)) for column in shown)])
+    ]
+    row = dict([*finals[:1], *((column.header, column.of(run)) for column in shown)])
     if data["staleness"]:
         row["median staleness, steps"] = data["median staleness"]
-    return row | dict(others)
+    return row | dict(finals[1:])
 
 
 def _results_table(
@@ -414,8 +428,8 @@ def _results_table(
     seeds = max(map(len, finals.values())) > 1
     gaps = table.differences
     best = table.winners() if gaps else set()
-    metrics = {key for run in table.runs for key in run.summary if is_plotted(key)}
-    factors = {words(key): percent.factor(key, table.runs) for key in metrics}
+    plotted = {key for run in table.runs for key in run.summary if is_plotted(key)}
+    factors = {words(key): percent.factor(key, table.runs) for key in plotted}
     factors |= {column.header: column.factor for column in shown}
     gap_cells = dict.fromkeys(finals, "<td></td>" if gaps else "") | {
         name: f'<td data-value="{gap.mean!r}">'
@@ -432,6 +446,9 @@ def _results_table(
     rose = {name: any(run["rose"] for run in own) for name, own in replicas.items()}
     mark = " <small>ended above its first loss</small>"
     marks = {name: " *" * (name in best) + mark * rose[name] for name in finals}
+    for name, own in table.groups.items():
+        if remark := totals.too_short(own[0]):
+            marks[name] += f" <small>{remark}</small>"
     rows = (
         f'<tr><th scope="row">{html.escape(name)}{marks[name]}</th>'
         f"{_mean_cell([len(own)]) if seeds else ''}"
@@ -452,7 +469,7 @@ def _mean_cell(values: Sequence[float | str | None], factor: int | None = None) 
     """Return a cell with a number, or a mean over seeds with its standard error."""
     odd = [value for value in values if value is None or isinstance(value, str)]
     if odd:
-        return f"<td>{'–' if odd[0] in (None, '-') else odd[0]}</td>"
+        return _html_cells("td", ["–" if odd[0] in (None, "-") else odd[0]])
     mean, error = over_seeds([float(value) for value in values if value is not None])
     text = percent.mean_text(factor, mean, error)
     if re.fullmatch(r"-?\d+\.\d+", text):

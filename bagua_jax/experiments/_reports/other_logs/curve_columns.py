@@ -88,7 +88,8 @@ def records(columns: Columns, where: str) -> list[Record]:
     found = []
     for counter in dict.fromkeys(counter_of.values()):
         steps = axis.counters[counter]
-        rows = [{axis.unit: step} for step in steps]
+        mark = {names.NUMBERED: "yes"} if axis.is_made_up else {}
+        rows = [{axis.unit: step} | mark for step in steps]
         for name, values in others.items():
             is_beside = not names.is_curve(name) and len(values) == len(steps)
             if is_beside or counter_of.get(name) == counter:
@@ -183,8 +184,8 @@ def _warn_of_guesses(
 ) -> None:
     if axis.is_made_up:
         warn(
-            f"{where}: has no `step` or `epoch`, so the entries of its lists count "
-            f"as the steps 1 to {len(axis.counters['step']):,}."
+            f"{where}: has no `step` or `epoch`, so the entries of its lists are "
+            f"numbered from 1 to {len(axis.counters['step']):,}."
         )
     for name, counter in counter_of.items():
         count = len(axis.counters[counter])

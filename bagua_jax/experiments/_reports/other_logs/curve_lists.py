@@ -64,7 +64,8 @@ def records(documents: list[Any], where: str) -> list[Record]:
     """Return the records of all curves; those of several runs have a field ``run``.
 
     Raises:
-        ValueError: if lists of metrics do not fit their steps.
+        ValueError: if lists of metrics do not fit their steps, or runs differ in what
+            they count.
 
     Example:
         >>> records([{"lr": 0.1, "log": [{"step": 1, "loss": 2}]}], "log.json")
@@ -81,7 +82,10 @@ def records(documents: list[Any], where: str) -> list[Record]:
     units = [curve.unit for curve in found]
     if len({*units}) > 1:
         others = [f"{x.name} counts {x.unit}s" for x in found if x.unit != units[0]]
-        warn(f"{where}: {others[0]}, which count like the {units[0]}s of the first.")
+        raise ValueError(
+            f"{where}: {others[0]}, and the first curve counts {units[0]}s. Put them "
+            "into separate files."
+        )
     return [
         own | record
         for curve, own in zip(found, _differences(found), strict=True)
@@ -247,11 +251,14 @@ def _by_numbers(fields: dict[str, Any], place: tuple, where: str) -> list[Record
     if counter(found):
         return found
     keys = sorted(rows, key=int)
+    is_index = int(keys[-1]) - int(keys[0]) < len(keys)  # as of rows or epochs
     warn(
         f"{_at(where, place)}: has no field `step` or `epoch`, so the numbers of its "
-        f"entries, {keys[0]} to {keys[-1]}, count as steps."
+        f"entries, {keys[0]} to {keys[-1]}, "
+        + ("only number them." if is_index else "count as steps.")
     )
-    return [{"step": key} | rows[key] for key in keys]
+    mark = {names.NUMBERED: "yes"} if is_index else {}
+    return [{"step": key} | mark | rows[key] for key in keys]
 
 
 def _numbered(curve: _Curve, where: str) -> _Curve:

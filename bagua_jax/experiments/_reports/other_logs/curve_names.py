@@ -3,6 +3,10 @@
 import re
 
 TRAIN, EVAL = "train", "eval"
+ENTRIES = "entries"
+"""The unit of a curve whose steps are not known."""
+NUMBERED = "(numbered)"
+"""A field that marks records whose ``step`` only numbers them."""
 SPLIT_COLUMNS = ("split", "phase", "mode", "set")
 
 _SPLITS = {

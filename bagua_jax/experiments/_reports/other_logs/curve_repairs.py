@@ -28,8 +28,7 @@ def with_hidden_nans(
     """
     if not (loss := series.get("train/loss")):
         return series
-    tests = series.get("eval/loss", loss)
-    tests = {} if tests is loss else {k: math.isfinite(x) for k, x in tests.items()}
+    tests = {k: math.isfinite(x) for k, x in series.get("eval/loss", {}).items()}
     steps = sorted(loss)
     zeros = [*itertools.takewhile(lambda k: loss[k] == 0, steps[::-1])]
     since = min(zeros, default=steps[-1])
@@ -59,19 +58,14 @@ def with_hidden_nans(
         f"{where}: its training loss of {loss[min(hidden)]:g} at step {min(hidden):,} "
         f"is read as NaN, because {why}."
     )
-    mended = loss | dict.fromkeys(hidden, math.nan)
-    return {name: mended if x is loss else x for name, x in series.items()}
+    return series | {"train/loss": loss | dict.fromkeys(hidden, math.nan)}
 
 
 def without_missing_evaluations(
     series: dict[str, Points], where: str
 ) -> dict[str, Points]:
     """Drop the 0 or -1 that a program writes in the steps without an evaluation."""
-    evaluations = {
-        name: points
-        for name, points in series.items()
-        if name.startswith("eval/") and points is not series.get("train/loss")
-    }
+    evaluations = {name: x for name, x in series.items() if name.startswith("eval/")}
     accuracy = evaluations.get("eval/accuracy", {})
     holes = {k for k, x in accuracy.items() if x == -1}
     main = evaluations.get("eval/loss", accuracy)

@@ -26,8 +26,9 @@ class Log(NamedTuple):
         percentages: the names whose values are written with a percent sign.
         moments: like ``series``, when each value was logged: a time, or a row's number.
         finite_gradients: by step, whether the gradient's norm is finite; may be empty.
+        units: by name, what its steps count, if that is not ``unit``.
         is_trainer: whether the log is known to be of Hugging Face's Trainer.
-        counts_rounds: whether its steps are communication rounds.
+        unit: what its steps count, such as steps, rounds or epochs.
         identity: what the columns of a table say about the run, if they name it.
     """
 
@@ -36,14 +37,15 @@ class Log(NamedTuple):
     percentages: set[str]
     moments: dict[tuple[str, str], Points]
     finite_gradients: dict[int, bool]
+    units: dict[str, str]
     is_trainer: bool = False
-    counts_rounds: bool = False
+    unit: str = "steps"
     identity: Identity | None = None
 
     @classmethod
     def empty(cls) -> "Log":
         """Return a log without values."""
-        return cls(defaultdict(dict), {}, set(), defaultdict(dict), {})
+        return cls(defaultdict(dict), {}, set(), defaultdict(dict), {}, {})
 
 
 class _Series(NamedTuple):
@@ -58,8 +60,8 @@ class _Series(NamedTuple):
         return [x for x in self.points.values() if math.isfinite(x)]
 
 
-def choose(log: Log, where: str) -> dict[str, Points]:
-    """Return training loss and evaluations by our names, the main ones first.
+def choose(log: Log, where: str) -> tuple[dict[str, Points], str]:
+    """Return the curves by our names, the main ones first, and what their steps count.
 
     Accuracies are fractions. Each guess, and each loss that is left out, is warned of.
 
@@ -82,20 +84,18 @@ def choose(log: Log, where: str) -> dict[str, Points]:
     has_evaluation = bool(found)
     if loss := _training_loss(usable, where):
         found["train/loss"] = loss
-        if not has_evaluation:
-            warn(
-                f"{where}: has no evaluation; its training loss is used as the test "
-                "loss."
-            )
-            found["eval/loss"] = loss
     unclear = [x for x in usable if x.metric == "accuracy" and not x.split]
     if unclear and "eval/accuracy" not in found:
-        fate = "is left out, because" if has_evaluation else "is used for tests, but"
+        fate = (
+            "is left out, because"
+            if has_evaluation
+            else "is not used for tests, because"
+        )
         warn(
             f"{where}: {quote(unclear[0].name)} {fate} it may be of the training data. "
             "If it is of held-out data, name it val_accuracy."
         )
-        found |= {} if has_evaluation else {"eval/accuracy": unclear[0]}
+        found |= {} if has_evaluation else {"train/accuracy": unclear[0]}
     if found:
         others = [x for x in known if x.split != names.EVAL or not x.points]
         _warn_of_other_losses(others, found, where)
@@ -113,7 +113,8 @@ def choose(log: Log, where: str) -> dict[str, Points]:
     for ours, points in series.items():
         if "accuracy" in ours and _is_percent(found[ours], usable, found, log, where):
             series[ours] = {step: value / 100 for step, value in points.items()}
-    return series
+    units = {log.units.get(each.name, log.unit) for each in found.values()}
+    return series, units.pop() if len(units) == 1 else names.ENTRIES
 
 
 def _by_steps(found: dict[str, _Series], log: Log, where: str) -> dict[str, _Series]:
@@ -124,11 +125,13 @@ def _by_steps(found: dict[str, _Series], log: Log, where: str) -> dict[str, _Ser
     for ours, own in found.items():
         steps = repairs.steps_of_epochs(own.moments, loss.moments)
         if steps is None:
+            log.units[own.name] = names.ENTRIES
             said["early"] = said.get("early") or (
                 f"{quote(own.name)} ends at step {max(own.points):,} of "
                 f"{max(loss.points):,}. If it counts epochs, log it with the step."
             )
         elif steps:
+            log.units[own.name] = log.units.get(loss.name, log.unit)
             new[ours] = own._replace(points={steps[k]: own.points[k] for k in steps})
             said["moved"] = said.get("moved") or (
                 f"{quote(own.name)} counts epochs. Each evaluation gets the last step "

@@ -17,6 +17,7 @@ from bagua_jax.experiments._reports.other_logs import curve_names as names
 from bagua_jax.experiments._reports.other_logs import curve_records as json_logs
 from bagua_jax.experiments._reports.other_logs.curve_series import Log, Points, choose
 from bagua_jax.experiments.config.messages import RunError, quote
+from bagua_jax.experiments.runs._accounting.base import STEP_UNIT
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 _EVENT_FILE_GLOB = "*tfevents*"
@@ -48,8 +49,7 @@ def read_curves(path: Path) -> list[Finished]:
     Columns and tags are recognized by their names: ``step``; ``train/loss`` or
     ``loss``; ``eval/accuracy``, ``test acc`` or ``val_loss``; and optionally
     ``seconds``. Only names or folders with a word such as val or test count as
-    evaluations, unless there are none. An accuracy is a percentage if it exceeds 1, or
-    if its name or the other accuracies show it. Runs are told apart by subfolders, by a
+    evaluations. Runs are told apart by subfolders, by a
     column ``run``, or by columns such as ``RUN - val/loss``. A column ``seed`` has
     seeds. If steps still repeat, a column such as ``alpha`` that gives each of its
     values a whole curve is the field ``file.alpha``.
@@ -71,8 +71,8 @@ def read_curves(path: Path) -> list[Finished]:
     second may be of test data. Evaluations of 0 or -1 between real ones are left out.
     A loss of 0 is NaN if the gradient's norm or the evaluation is, as Hugging Face's
     Trainer logs it. An accuracy is in percent if it exceeds 1, has a ``%``, or fits
-    another that does. Without a word for evaluation, it counts only if nothing else
-    does.
+    another that does. Without a word for evaluation, it is ``train/accuracy`` if the
+    run has no evaluation, and otherwise left out.
 
     Raises:
         RunError: if there are no steps or no known metrics, or the path has TensorBoard
@@ -90,13 +90,16 @@ def read_curves(path: Path) -> list[Finished]:
     found, empty = [], []
     for label, log in logs.items():
         where = f"{path}, run {label}" if len(logs) > 1 else str(path)
-        if series := choose(log, where):
+        series, unit = choose(log, where)
+        if series:
             identity = log.identity or curve_fields.Identity(label, {})
             label = identity.label if identity.label and len(logs) > 1 else own
             found.append(_as_run(path, label, series, log.seconds, where))
             found[-1].settings.update(identity.settings)
-            if log.counts_rounds:
+            if unit == "rounds":
                 found[-1].summary["rounds"] = found[-1].summary["steps"]
+            elif unit != "steps":
+                found[-1].summary[STEP_UNIT] = unit
         else:
             empty.append(label)
     if not found:
@@ -140,15 +143,15 @@ def _as_run(
         for step in sorted(k for k in points if math.isfinite(points[k])):
             last[name] = points[step]
             records.setdefault(step, {"step": step})[name] = last[name]
-    last = {name: value for name, value in last.items() if name.startswith("eval/")}
-    if not last:
+    tests = [name for name in series if name.startswith("eval/")]
+    if not last.keys() & (tests or series):
         raise RunError(f"{where}: has no finite value of {', '.join(series)}.")
     summary = {
         "label": label,
         "steps": max(records),
         "diverged": bool(ends) and not any(map(math.isfinite, ends)),
         "wire": None,
-        **last,
+        **{name: last[name] for name in tests if name in last},
     }
     steps = sorted(step for step in seconds if math.isfinite(seconds[step]))
     times = [seconds[step] for step in steps]
@@ -184,8 +187,7 @@ def _read_table(path: Path) -> dict[str, Log]:
     # NeMo fills its column global_step only in the rows of training.
     step = max(steps, key=lambda i: all(row[i] for row in cells))
     plain = ["_".join(names.words(name)) for name in header]
-    if "epoch" in plain[step]:
-        warn(f"{path}: counts epochs, which tables and figures will show as steps.")
+    unit = names.ENTRIES if names.NUMBERED in header else f"{names.unit(header[step])}s"
     described = (i for i, name in enumerate(header) if not names.is_curve(name))
     curve_fields.fill_down(cells, step, described)
     runs, tags, splits, data = (
@@ -205,6 +207,8 @@ def _read_table(path: Path) -> dict[str, Log]:
         parts = [("", name) for name in header]
 
     download = _tag_of_download(path) if "value" in plain and not tags else ("", "")
+    if download[0] and unit == "steps":
+        unit, _ = names.axis(download[0])
 
     fields = _fields(header, cells, step, [*runs, *tags, *splits, *data])
     identities = {}
@@ -309,7 +313,7 @@ def _read_table(path: Path) -> dict[str, Log]:
         run: log._replace(
             finite_gradients=finite[run],
             is_trainer=is_trainer,
-            counts_rounds=plain[step] in names.ROUNDS,
+            unit=unit,
             identity=identities.get(run),
         )
         for run, log in logs.items()
@@ -437,7 +441,6 @@ def _tag_of_download(path: Path) -> tuple[str, str]:
             "another metric, name the column or the file, such as val_accuracy."
         )
         return "loss", names.TRAIN
-    _warn_of_axes([tag] * names.is_curve(tag, split), str(path))
     return tag, split
 
 
@@ -505,7 +508,9 @@ def _read_events(path: Path) -> dict[str, Log]:
     for run, own in runs.items():
         log = logs["" if run == top else run.relative_to(top).as_posix()] = Log.empty()
         own = _without_closing_evaluations(own, str(run))
-        for (tag, split), points in _by_steps(own, str(run)).items():
+        own, units = _by_steps(own)
+        log.units.update(units)
+        for (tag, split), points in own.items():
             if names.is_gradient_norm(names.parse(tag)[1]):
                 log.finite_gradients.update((k, math.isfinite(x)) for k, _, x in points)
             log.series[tag, split] = {step: value for step, _, value in points}
@@ -564,10 +569,11 @@ def _without_closing_evaluations(scalars: _Scalars, where: str) -> _Scalars:
     return found
 
 
-def _by_steps(scalars: _Scalars, where: str) -> _Scalars:
+def _by_steps(scalars: _Scalars) -> tuple[_Scalars, dict[str, str]]:
     """Drop tags that repeat another on a different axis, and turn epochs into steps.
 
     Keras logs each evaluation by epoch and by step, which tells the length of an epoch.
+    The second result says what the other tags count.
     """
     axes = {key: names.axis(key[0]) for key in scalars}
     twins = {
@@ -588,17 +594,7 @@ def _by_steps(scalars: _Scalars, where: str) -> _Scalars:
         for key in (x for x in kept if axes[x][0] == "epochs"):
             kept[key] = [(round((k + 1) * length), t, x) for k, t, x in kept[key]]
     others = [key for key in kept if not (length and axes[key][0] == "epochs")]
-    _warn_of_axes([key[0] for key in others if names.is_curve(*key)], where)
-    return kept
-
-
-def _warn_of_axes(tags: list[str], where: str) -> None:
-    for axis, tag in {names.axis(tag)[0]: tag for tag in reversed(tags)}.items():
-        if axis != "steps":
-            warn(
-                f"{where}: {quote(tag)} counts {axis}, which tables and figures will "
-                "show as steps."
-            )
+    return kept, {key[0]: axes[key][0] for key in others}
 
 
 def _read_scalars(path: Path) -> dict[str, list[tuple[int, float, float]]]:

@@ -1,6 +1,10 @@
 """Whether higher or lower values of a metric are better."""
 
 import re
+from collections.abc import Iterable
+
+from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.runs.finished import Finished
 
 _HIGHER = re.compile(
     r"\b(\w*acc|accuracy|top ?\d+|(roc|pr)?auc(roc|pr)?|auroc|auprc|m?ap|f1|f\d? ?score"
@@ -9,8 +13,14 @@ _HIGHER = re.compile(
     r"|meteor|em|exact match|correct|ndcg|mrr|hits?|pass(?=@)|win ?rate|rewards?|return"
     r"|success|likelihood|elbo)\d*\b"
 )
-_SHORTFALL = re.compile(r"\b(loss|err|errors?|gap|drop)\b")
-_LOWER = re.compile(r"\b(dist|distance|neg|negative|minus)\b")
+_LOWER = re.compile(
+    r"\b(\w*loss(es)?|err|errors?|gap|drop|dist|distance|consensus|perplexity|ppl|r?mse"
+    r"|r?msle|mae|s?mape|nll|ce|bce|xent|cross ?entropy|kl|divergence|bpc|bpb|bits per"
+    r"|wer|cer|fid|ece|brier|regret|residual|suboptimality|misclassification"
+    r"|grad(ient)? ?norm|bytes)\b"
+)
+_NEGATED = re.compile(r"\b(neg|negative|minus)\b")
+_CHANGE = re.compile(r"\b(reduction|improvement|decrease|saved|std|stddev)\b")
 _OBVIOUS = "accuracy", "best_accuracy", "loss", "training_loss", "error", "perplexity"
 
 
@@ -20,8 +30,17 @@ class _Stated(str):
     sign: int
 
 
-def stated(metric: str, better: str) -> str:
-    """Return the name of a metric with a direction: "higher", "lower" or "auto"."""
+def stated(metric: str, better: str, runs: Iterable[Finished] = ()) -> str:
+    """Return the name of a metric with a direction: "higher", "lower" or "auto".
+
+    With "auto", the task of the runs may have stated that of its first metric.
+    """
+    plain = metric.removeprefix("eval/").partition("_worker_")[0]
+    keys = f"eval/{plain}", f"eval/{plain.removeprefix('best_')}"
+    for run in runs if better == "auto" else ():
+        first = next((key for key in run.summary if key.startswith("eval/")), None)
+        if first in keys:
+            better = run.summary.get("better", better)
     if better == "auto":
         return metric
     name = _Stated(metric)
@@ -30,30 +49,39 @@ def stated(metric: str, better: str) -> str:
 
 
 def sign(metric: str) -> int:
-    """Return 1 if higher is better, else -1: as :func:`stated`, or by the name.
+    """Return 1 if higher is better, -1 if lower is, and 0 if nothing tells.
 
-    >>> [sign(x) for x in ("eval/valAcc", "top1_error", stated("score", "higher"))]
-    [1, -1, 1]
+    It is as :func:`stated`, or else in the name.
+
+    >>> [sign(x) for x in ("eval/valAcc", "top1_error", "score", stated("q", "higher"))]
+    [1, -1, 0, 1]
     """
     if isinstance(metric, _Stated):
         return metric.sign
     apart = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", metric)
     words = f"{metric} {apart}".lower().replace("_", " ")
-    is_higher = "accuracy" in metric or (
-        _HIGHER.search(words) and not _LOWER.search(words)
+    if _CHANGE.search(words):
+        return 0
+    if _LOWER.search(words):  # scikit-learn's neg_log_loss is a score
+        return 0 if _NEGATED.search(words) else -1
+    if "accuracy" in metric or _HIGHER.search(words):
+        return -1 if _NEGATED.search(words) else 1
+    return 0
+
+
+def require_known(metric: str, purpose: str) -> int:
+    """Return :func:`sign`; raise a ``ConfigError`` if a purpose lacks it."""
+    if not sign(metric):
+        raise ConfigError(f"{purpose} needs a direction, but {unknown(metric)}")
+    return sign(metric)
+
+
+def unknown(metric: str) -> str:
+    """Say how to state a direction."""
+    return (
+        f"the name {metric.removeprefix('eval/')} does not tell which values are "
+        "better. Give --better higher or --better lower."
     )
-    return 1 if is_higher and not _SHORTFALL.search(words) else -1
-
-
-def is_known(metric: str) -> bool:
-    """Return whether the direction is stated or in the name, and not only assumed.
-
-    >>> [is_known(x) for x in ("eval/accuracy", "eval/top1_error", "eval/score")]
-    [True, True, False]
-    """
-    words = metric.lower().replace("_", " ")
-    is_lower = _SHORTFALL.search(words) or _LOWER.search(words) or is_obvious(metric)
-    return isinstance(metric, _Stated) or sign(metric) > 0 or bool(is_lower)
 
 
 def said(metric: str) -> str:
@@ -68,7 +96,9 @@ def is_obvious(metric: str) -> bool:
 
 
 def advice(metric: str) -> str:
-    """State the direction and the flag that reverses it."""
+    """State the direction and the flag that reverses it, or ask for it."""
+    if not sign(metric):
+        return f"Nothing is ranked, because {unknown(metric)}"
     name, other = (
         metric.removeprefix("eval/"),
         "lower" if sign(metric) > 0 else "higher",

@@ -4,10 +4,12 @@ import dataclasses
 import functools
 import itertools
 import math
+import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from bagua_jax.experiments._reports.quality import direction, percent
+from bagua_jax.experiments._reports.time_and_bytes import traffic
 from bagua_jax.experiments.config.messages import ConfigError, unknown
 from bagua_jax.experiments.runs import _series, _undefined
 from bagua_jax.experiments.runs._accounting import totals
@@ -16,9 +18,11 @@ from bagua_jax.experiments.runs.finished import Finished
 TRAINING_LOSS = "training_loss"
 
 _LARGEST_EXPONENT = 300  # the square in a standard error must be finite too
+_OF_WORKERS = re.compile(r"eval/(.+)_worker_(min|max|mean)")
 _LOSS = "train/loss"
 _CONSENSUS = "consensus/distance_sq"
-_NAMES = {_LOSS: TRAINING_LOSS, _CONSENSUS: "consensus_distance_sq"}
+_OF_TRAINING = {_LOSS: TRAINING_LOSS, "train/accuracy": "training_accuracy"}
+_NAMES = _OF_TRAINING | {_CONSENSUS: "consensus_distance_sq"}
 _KEYS = {name: key for key, name in _NAMES.items()} | {
     "consensus": _CONSENSUS,
     "consensus_distance": _CONSENSUS,
@@ -44,14 +48,15 @@ class Metric:
     @property
     def is_goal(self) -> bool:
         """Whether it ranks runs unasked; a step size, say, does not."""
-        return self.recorded.startswith("eval/") or self.recorded == _LOSS
+        return self.recorded.startswith("eval/") or self.recorded in _OF_TRAINING
 
 
 def find(runs: Sequence[Finished], name: str, better: str = "auto") -> Metric:
     """Find a number by its key, or by the part after the slash.
 
     Args:
-        runs: of one task. Its metrics go before other numbers of the same name.
+        runs: of one task. Its metrics go before other numbers of the same name. Curves
+            without an evaluation are left out of them.
         name: empty for the task's first metric. ``perplexity``, ``error`` and
             ``best_accuracy`` or the like follow from the task's metrics.
         better: the direction of a best value, if the name does not tell it.
@@ -60,6 +65,10 @@ def find(runs: Sequence[Finished], name: str, better: str = "auto") -> Metric:
         ConfigError: if no run has it, or only some have this metric of the task.
     """
     name = name.removeprefix("eval/")
+    evaluated = [*map(_without_clients, filter(is_evaluated, runs))]
+    if not (name or evaluated):
+        has_loss = any(_LOSS in _last_numbers(run) for run in runs)
+        name = TRAINING_LOSS if has_loss else "training_accuracy"
     numbers = dict.fromkeys(key for run in runs if name for key in _last_numbers(run))
     if f"eval/{name}" not in numbers:
         endings = (key for key in numbers if key.rpartition("/")[2] == name)
@@ -68,11 +77,35 @@ def find(runs: Sequence[Finished], name: str, better: str = "auto") -> Metric:
                 key = f"eval/{_NAMES.get(recorded, name)}"
                 having = (run for run in runs if recorded in _last_numbers(run))
                 return Metric(key, recorded, [_as(x, recorded, key) for x in having])
-    runs = _with_derived(runs, name, better)
-    runs = [_with_worker_metric(run, f"eval/{name}") for run in runs]
     others = [_NAMES.get(key, key) for key in numbers if not key.startswith("eval/")]
+    if not evaluated:
+        raise unknown("--metric", name, others, "metric")
+    runs = _with_derived(evaluated, name, better)
+    runs = [_with_worker_metric(run, f"eval/{name}") for run in runs]
     key = f"eval/{_of_task(runs, name, others)}"
     return Metric(key, key, runs)
+
+
+def is_evaluated(run: Finished) -> bool:
+    """Return whether a run has a metric of held-out data; another program's may not."""
+    return any(key.startswith("eval/") for key in run.summary)
+
+
+def _without_clients(run: Finished) -> Finished:
+    """Hide the metrics of own models, if they only repeat those of a server."""
+    if not _has_only_a_server_model(run):
+        return run
+    kept = {k: x for k, x in run.summary.items() if not _OF_WORKERS.fullmatch(k)}
+    return run._replace(summary=kept)
+
+
+def _has_only_a_server_model(run: Finished) -> bool:
+    is_one_model = not run.summary.get(_CONSENSUS) and all(
+        run.summary[key] == run.summary.get(key.removesuffix("min") + "max")
+        for key in run.summary
+        if key.endswith("_worker_min")
+    )
+    return is_one_model and traffic.has_server([run])
 
 
 def _last_numbers(run: Finished) -> dict[str, Any]:
@@ -115,10 +148,14 @@ def _with_derived(runs: Sequence[Finished], name: str, better: str) -> list[Fini
 
         return [_derived(run, "eval/accuracy", key, errors) for run in runs]
     if name.startswith("best_"):
-        best = max if direction.sign(direction.stated(key, better)) > 0 else min
-        so_far = functools.partial(itertools.accumulate, func=best)
         plain = name.removeprefix("best_")
         runs = _with_derived(runs, plain, better)
+        if all(key in x.summary or f"eval/{plain}" not in x.summary for x in runs):
+            return runs
+        sign = direction.require_known(
+            direction.stated(key, better, runs), "--metric: a best value"
+        )
+        so_far = functools.partial(itertools.accumulate, func=max if sign > 0 else min)
         return [_derived(run, f"eval/{plain}", key, so_far) for run in runs]
     return [*runs]
 
@@ -160,6 +197,13 @@ def _of_task(runs: Sequence[Finished], name: str, others: Sequence[str]) -> str:
             "none. Name runs of one task."
         )
     if name and name not in common:
+        plain = _OF_WORKERS.fullmatch(f"eval/{name}")
+        if plain and (served := next(filter(_has_only_a_server_model, runs), None)):
+            raise ConfigError(
+                f"--metric: {served.label} has no {name}, because its server has the "
+                f"only model. Use {plain[1]}. For results by client, evaluate "
+                "run.model() on run.clients() in Python."
+            )
         lacking = [r for r in runs if f"eval/{name}" not in r.summary]
         if len(lacking) < len(runs):
             raise ConfigError(
@@ -183,6 +227,7 @@ def _with_worker_metric(run: Finished, key: str) -> Finished:
         return run
     has_one_model = (
         run.summary.get("consensus/distance_sq") == 0
+        and not traffic.has_server([run])
         and run.settings.get("eval_workers", True)
         and run.summary.get(f"{plain}_worker_min")
         == run.summary.get(f"{plain}_worker_max")

@@ -55,7 +55,7 @@ def without_progress(run: Finished, metric: str) -> str:
     if run.run and run.run.resume_from:  # its training began in another run
         return ""
     tested = (x for x in _series.names(run.metrics) if x.startswith("eval/"))
-    metric = next(filter(direction.is_known, [metric, *tested]), "train/loss")
+    metric = next(filter(direction.sign, [metric, *tested]), "train/loss")
     _, values = _series.curve(run.metrics, metric)
     if len(values) < 2 or run.summary.get("diverged"):
         return ""

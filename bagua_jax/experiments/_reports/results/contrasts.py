@@ -51,6 +51,8 @@ class Contrasts:
             best = table.best_of(valid, table.column(effect.cost))
         else:
             best = max(valid, key=lambda name: self.effect.sign * means[name])
+        if not best:
+            return []
         tied = [name for name in valid if ranking.are_same(means[name], means[best])]
         return tied if len(tied) < len(means) else []
 

@@ -181,7 +181,7 @@ class Effect:
 
     @property
     def sign(self) -> int:
-        """1 if higher results are better, else -1."""
+        """1 if higher results are better, -1 if lower ones are, and 0 if unknown."""
         if not self.cost:
             return direction.sign(self.table.metric)
         return 1 if self.quantity in (SPEEDUP, "throughput", "efficiency") else -1
@@ -305,7 +305,9 @@ def of_sweep(table: Standings) -> list[Effect]:
     grid = table.grid
     fields = dict.fromkeys(map(grid.axis_of, [*grid.subjects, *grid.swept]))
     shown = [field for field in fields if field not in seeds.MINOR_KEYS]
-    return [of_field(with_lines(table, x), x) for x in shown[:_MOST_PANELS]]
+    effects = (of_field(with_lines(table, x), x) for x in shown[:_MOST_PANELS])
+    can_choose = direction.sign(table.metric)
+    return [x for x in effects if can_choose or not x.table.has_a_choice]
 
 
 def _best_rows(table: Standings, cost: str) -> "pandas.DataFrame":

@@ -262,7 +262,8 @@ class Standings:
     ) -> str:
         """Name the setting with the best mean of a column; empty if none has a mean.
 
-        Equal costs go to the better end. All reports break an exact tie alike.
+        Equal costs go to the better end. All reports break an exact tie alike. Among
+        several values of a metric without a direction, none is the best.
         """
         labels = self.grid.labels
         names = sorted(
@@ -277,6 +278,8 @@ class Standings:
         elif column != FINAL:
             names.sort(key=lambda name: -sign * self.result(name)[0])
             sign = -1
+        if names[1:] and not sign:
+            return ""
         return next((names[k] for k in rule(sign * self._by_seed(names, column))), "")
 
     def unranked(self, names: Sequence[str]) -> list[str]:
@@ -295,7 +298,7 @@ class Standings:
         return {
             name: ranking.difference(*self.finals(name, best))
             for name in names
-            if name not in left_out and not self.result(name)[2]
+            if best and name not in left_out and not self.result(name)[2]
         }
 
     @functools.cached_property
@@ -370,12 +373,21 @@ class Standings:
         """The settings of each contender."""
         return seeds.by_value(self.contenders)
 
+    @property
+    def has_a_choice(self) -> bool:
+        """Whether some contender has several settings."""
+        return len(self.rivals) < len(self.settings)
+
     @functools.cached_property
     def chosen(self) -> dict[str, str]:
         """The best setting of each contender, unless all of its settings diverged.
 
         It is the cheapest to reach ``until``, or else the one with the best end.
+        Nothing is chosen by a metric without a direction.
         """
+        chooser = self.question.tuned_by or self.metric
+        if self.has_a_choice and not direction.sign(chooser):
+            return {}
         columns = [SCORE]
         if self.question.is_tuned_by_cost:
             columns.insert(0, to_target(self.question.cost))
@@ -428,7 +440,7 @@ class Standings:
     def winners(self, axis: str = "") -> set[str]:
         """Return the settings that get a star: by their cost, or else by their end."""
         if not axis:
-            return {*map(self.best_of, self.contests_of_means)}
+            return {*map(self.best_of, self.contests_of_means)} - {""}
         contests = (names for names in self.contests.values() if len(names) > 1)
         return {self.best_of(names, to_target(axis)) for names in contests} - {""}
 

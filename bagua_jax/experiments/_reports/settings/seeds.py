@@ -109,7 +109,7 @@ def used_settings(run: Finished) -> dict[str, Any]:
     These are left out: an optimizer that the algorithm ignores, ``may_diverge``, and
     the algorithm's own seed, which equals the run's seed by default.
     """
-    settings = _fields.without_idle_optimizer(run.settings)
+    settings = _fields.without_idle_optimizer(run.settings, run.summary)
     return {
         k: x for k, x in settings.items() if k not in ("algorithm.seed", _SET_BY_SWEEP)
     }

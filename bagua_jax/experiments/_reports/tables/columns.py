@@ -35,6 +35,7 @@ class Column:
         missing: the cell of a run without it.
         spare: if above 0, a narrow terminal may leave it out; the lowest goes first.
         factor: 100 if a page shows it in percent.
+        remark: gives words for a run whose number has another meaning.
     """
 
     header: str
@@ -46,6 +47,7 @@ class Column:
     missing: str = "-"
     spare: int = 0
     factor: int | None = None
+    remark: Callable[[Finished], str] = lambda _: ""
 
     def of(self, run: Finished) -> float | str:
         """Return the number of a run, or the word that stands for it."""
@@ -66,7 +68,9 @@ class Column:
         if len(numbers) < len(values):
             return next(x for x in values if isinstance(x, str))
         mean, error = over_seeds(numbers)
-        return self.text(mean) if self.text else written(mean, error)
+        text = self.text(mean) if self.text else written(mean, error)
+        remark = next(filter(None, map(self.remark, runs)), "")
+        return f"{text} ({remark})" if remark else text
 
 
 def of(runs: Sequence[Finished], place: Place) -> list[Column]:
@@ -107,7 +111,7 @@ def of(runs: Sequence[Finished], place: Place) -> list[Column]:
             is_cost=False,
         ),
         *(_per_step(x, runs) for x in shown if x != "bytes" and not has_clock),
-        Column("steps", _stored("steps"), places=on_page),
+        Column("steps", functools.partial(_steps, runs), places=on_page),
         Column(
             "steps /s",
             _stored("time/steps_per_s"),
@@ -132,6 +136,10 @@ def _named(column: Column, runs: Sequence[Finished], place: Place) -> Column:
 
 def _stored(key: str) -> Callable[[Finished], float | None]:
     return lambda run: run.summary.get(key)
+
+
+def _steps(runs: Sequence[Finished], run: Finished) -> float | None:
+    return run.summary.get("steps") if rounds.has_steps(run, runs) else None
 
 
 def _consensus(run: Finished) -> float | str | None:
@@ -159,6 +167,7 @@ def _per_step(cost: str, runs: Sequence[Finished]) -> Column:
         on_page=f"{f'{cost} bytes' if is_link else traffic.axis(runs)} per step",
         missing=UNKNOWN,
         spare=4 if not is_link and "uplink" in traffic.first_costs(runs) else 0,
+        remark=totals.too_short,
     )
 
 

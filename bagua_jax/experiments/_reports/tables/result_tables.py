@@ -10,7 +10,7 @@ from rich.text import Text
 from bagua_jax.experiments._reports.quality import percent
 from bagua_jax.experiments._reports.quality.curves import words
 from bagua_jax.experiments._reports.results import baselines, ranking
-from bagua_jax.experiments._reports.results.pipeline import PARTLY, UNKNOWN
+from bagua_jax.experiments._reports.results.pipeline import MISSED, PARTLY, UNKNOWN
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.tables import columns
@@ -148,7 +148,7 @@ def of_costs(
         cells = []
         for name in names:
             mean, error, fault, _ = table.pipeline.point(name, table.spent(axis))
-            if axis == axes[0] and fault.startswith(PARTLY):
+            if axis == axes[0] and fault.startswith((MISSED, PARTLY)):
                 cells.append(fault)
                 optional = [x for x in optional if x != headers[axis]]
             elif fault == UNKNOWN and costs.is_undefined(table.settings[name], axis):
@@ -262,6 +262,8 @@ def cost_records(
 def _target_notes(table: Standings, axes: Collection[str]) -> list[str]:
     if not axes or table.question.has_totals:
         return []
+    if math.isnan(table.target) and table.valid:
+        return ["No run has improved, so there is no target. --until end shows totals."]
     if math.isnan(table.target):
         return ["No run ended with finite numbers."]
     subject = f"{costs.headers(table.runs)['steps'].capitalize()}, bytes and seconds"

@@ -88,7 +88,8 @@ class Clock(NamedTuple):
         host (:mod:`.hosts`).
 
         Returns:
-            ``None`` if the run's communication was not counted, or if it has no peers.
+            ``None`` if the run's communication was not counted, if it has no peers,
+            or if its background needs code that is missing.
         """
         simulated.require_no_clock(run)
         sent = messages.of(summary, run)
@@ -98,7 +99,12 @@ class Clock(NamedTuple):
         kinds, order = sent.steps()
         took = [network.communication_time(kind.sent, net).seconds for kind in kinds]
         took = np.array(took)[order]
-        if host := _host_of(sent, run, net):
+        try:
+            host = _host_of(sent, run, net)
+        except ConfigError as error:
+            warn(f"{run.label}: its time in the background is not predicted. {error}")
+            return None
+        if host:
             took = self._in_background(took, sent, run, net, host)
         elif run.overlap:
             chance = np.array([kind.chance for kind in kinds])[order]
@@ -137,13 +143,9 @@ def _host_of(sent: messages.Messages, run: Run, net: Network) -> hosts.Host | No
     from bagua_jax.experiments._data import inputs
     from bagua_jax.experiments.runs._training import background
 
-    try:
-        if not background.applies_to(dataclasses.replace(run, where="devices")):
-            return None
-        parameters = sent.parameters or inputs.size_of(run)
-    except ConfigError as error:
-        warn(f"{run.label}: its time is predicted without the background. {error}")
+    if not background.applies_to(dataclasses.replace(run, where="devices")):
         return None
+    parameters = sent.parameters or inputs.size_of(run)
     workers = int(np.bincount(net.nodes).max())  # each has a model of its own
     host = hosts.Host(workers * parameters, workers)
     if not host.has_room:

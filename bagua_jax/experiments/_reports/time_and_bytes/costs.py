@@ -55,6 +55,8 @@ SPANS = {"end": "", "epoch": "epochs", "round": "rounds", "step": "steps"}
 UNITS = {"bytes": "B", "seconds": "s", "predicted": "s", "time": "s"}
 UNITS |= dict.fromkeys(traffic.LINKS, "bit")
 
+_LEAST_PROGRESS = 0.05  # share of the way from a run's start to the best value of all
+
 
 class Aligned(NamedTuple):
     """The runs of one setting.
@@ -89,8 +91,10 @@ def align(
     Raises:
         ConfigError: as in :func:`network_of`.
     """
+    # Curves that all count the same unit have it in place of steps.
+    shared = {"steps": np.asarray} if rounds.shared_unit(runs) else {}
     aligned = [
-        Aligned(name, own, [*map(totals.axes, own)])
+        Aligned(name, own, [shared | totals.axes(run) for run in own])
         for name, own in grouped(runs).items()
     ]
     if not isinstance(compute, ShiftedExponential):
@@ -245,11 +249,20 @@ def reached(
 
 
 def common_best(runs: Sequence[Finished], metric: str) -> float:
-    """Return the best value that all runs reach, except diverged ones; or NaN."""
+    """Return the best value that all runs reach, or NaN.
+
+    Diverged runs do not count, nor do those that have hardly left their first model.
+    """
     sign = direction.sign(metric)
-    curves = (curve(x, metric)[1] for x in runs if not x.summary.get("diverged"))
-    bests = [np.max(sign * values) for values in curves if len(values)]
-    return sign * float(min(bests, default=math.nan))
+    curves = (curve(x, metric) for x in runs if not x.summary.get("diverged"))
+    merits = [(steps[0], sign * values) for steps, values in curves if len(steps)]
+    top = max((values.max() for _, values in merits), default=math.nan)
+    bests = [
+        values.max()
+        for first, values in merits
+        if first or values.max() - values[0] > _LEAST_PROGRESS * (top - values[0])
+    ]
+    return sign * float(min(bests)) if sign and bests else math.nan
 
 
 def reaches(

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 
 from bagua_jax.experiments.config._waiting import NEVER
 from bagua_jax.experiments.runs._accounting import totals
+from bagua_jax.experiments.runs._accounting.base import STEP_UNIT
 from bagua_jax.experiments.runs._accounting.rounds import are_steps
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -12,12 +13,41 @@ from bagua_jax.experiments.runs.finished import Finished
 def worded(text: str, runs: Iterable[Finished]) -> str:
     """Say rounds instead of steps in a label, if the runs record rounds."""
     runs = [*runs]
+    if unit := shared_unit(runs):
+        return re.sub(r"\b(optimizer )?steps\b", unit, text)
     if any(ticks := [run.run and run.run.algorithm._wait == NEVER for run in runs]):
         name = "ticks of the clock" if all(ticks) else "steps or ticks"
         text = text.replace("optimizer steps", name)
     kinds = {are_steps(run) for run in runs}
     new = r"round\1" if all(kinds) else r"step\1 or round\1"
     return re.sub(r"\b(?:optimizer )?step(s?)\b", new, text) if any(kinds) else text
+
+
+def shared_unit(runs: Iterable[Finished]) -> str:
+    """Name what the runs count in place of steps, if all are such curves and agree."""
+    units = {run.summary.get(STEP_UNIT, "") for run in runs}
+    return units.pop() if len(units) == 1 else ""
+
+
+def has_steps(run: Finished, among: Iterable[Finished]) -> bool:
+    """Return whether a run belongs on the axis of steps of some runs."""
+    return STEP_UNIT not in run.summary or bool(shared_unit(among))
+
+
+def other_units(runs: Sequence[Finished]) -> list[str]:
+    """Say which curves have no steps, and how to compare them."""
+    labels: dict[str, dict[str, None]] = {}
+    for run in (x for x in runs if not has_steps(x, runs)):
+        labels.setdefault(run.summary[STEP_UNIT], {})[run.label] = None
+    return [
+        f"{', '.join(names)}: counts {unit}, and has no steps. "
+        + (
+            f"`compare --against {unit}` shows this cost."
+            if unit in totals.COUNTED
+            else "Give the file a column `step` or `epoch`."
+        )
+        for unit, names in labels.items()
+    ]
 
 
 def are_counted(runs: Sequence[Finished], by_config: bool = False) -> bool:

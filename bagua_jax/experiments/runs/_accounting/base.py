@@ -11,6 +11,9 @@ from bagua_jax.experiments.config import Run
 FROM_FILE = "file"
 """Value of the setting ``where`` for learning curves of other programs."""
 
+STEP_UNIT = "step_unit"
+"""Such a curve has this key if it counts epochs, samples or entries, and not steps."""
+
 SAMPLE_UNIT = "sample_unit"
 """A summary has this key if its ``samples`` are tokens."""
 SAMPLE_STEPS = "samples_by_step"

@@ -20,10 +20,12 @@ from bagua_jax.experiments.runs._accounting.base import (
     PHASES,
     SAMPLE_STEPS,
     SAMPLE_UNIT,
+    STEP_UNIT,
     Stored,
     Total,
     seconds,
 )
+from bagua_jax.wire import WireCount
 
 Axis = Callable[[np.ndarray], np.ndarray]
 """Maps numbers of steps, [k], to their cost, [k]."""
@@ -49,9 +51,12 @@ def axes(run: Stored) -> dict[str, Axis]:
     """Return the costs that a run has; one that is not defined for it gives NaN.
 
     They are ``steps``, those of :data:`COUNTED`, the measured ``seconds``, and the
-    time of a simulated clock as ``predicted``.
+    time of a simulated clock as ``predicted``. Another program's curve that counts
+    epochs, say, has no ``steps``.
     """
     found: dict[str, Axis] = {"steps": np.asarray}
+    if unit := run.summary.get(STEP_UNIT):
+        found = _of_unit(run, unit)
     for cost in COUNTED:
         if total := of(run, cost):
             found[cost] = total
@@ -62,6 +67,16 @@ def axes(run: Stored) -> dict[str, Axis]:
     if run.timing:
         found["seconds"] = functools.partial(seconds, run.timing)
     return found
+
+
+def _of_unit(run: Stored, unit: str) -> dict[str, Axis]:
+    """Return the axis that a curve counts in place of steps, if we have it too."""
+    first = run.metrics[0]
+    # Keras and most scripts call their first epoch 0.
+    is_from_zero = unit == "epochs" and not first["step"] and "train/loss" in first
+    return (
+        {unit: functools.partial(np.add, int(is_from_zero))} if unit in COUNTED else {}
+    )
 
 
 def undefined(steps: np.ndarray) -> np.ndarray:
@@ -99,9 +114,27 @@ def at_end(run: Stored, cost: str) -> float | None:
 
 
 def per_step(run: Stored, cost: str) -> float | None:
-    """Return a cost of :func:`of` for a mean step after the warm-up."""
+    """Return a cost of :func:`of` for a mean step after the warm-up.
+
+    For a run that is :func:`too_short` for one, it is the mean of the steps it took.
+    """
     total = of(run, cost)
-    return total.steady if total else None
+    return total and _mean_step(run, total)
+
+
+def too_short(run: Stored) -> str:
+    """Say why a run has no mean step after its warm-up; empty if it has one."""
+    warmup = _warmup_steps(run)
+    if 0 < run.summary.get("steps", 0) <= warmup:
+        return "warm-up only"
+    period = run.summary.get(_timetable.KEY, {}).get("period", 1)
+    return "no whole round" if 0 < run.summary.get("steps", 0) - warmup < period else ""
+
+
+def _mean_step(run: Stored, total: Total) -> float:
+    if not too_short(run):
+        return total.steady
+    return float(total(run.summary["steps"])) / run.summary["steps"]
 
 
 def of_worker(run: Stored) -> Total | None:
@@ -127,7 +160,27 @@ def messages_per_step(run: Stored) -> float | None:
 def numbers(run: Stored) -> dict[str, Any]:
     """Return the summary with the means of its traffic, as far as they are defined."""
     sent = None if messages.has_no_peers(run.run) else run.summary["wire"]
-    return (sent or {}) | run.summary
+    means = (sent or {}) | run.summary
+    if not too_short(run):
+        return means
+    if total := of_worker(run):
+        means["bytes_per_worker"] = _mean_step(run, total)
+        means["messages_per_worker"] = _messages_per_step_taken(run.summary)
+    for link in "uplink", "downlink":
+        if (bits := per_step(run, link)) is not None:
+            means[f"{link}_bytes_per_worker"] = bits / 8
+    return means
+
+
+def _messages_per_step_taken(summary: Mapping[str, Any]) -> float | None:
+    def count(records: Sequence[dict[str, Any]]) -> float:
+        return WireCount.from_records(records).messages_per_worker
+
+    exact = _timetable.totals_in(summary, [*map(count, _timetable.records(summary))])
+    if exact is not None:
+        return float(exact[summary["steps"]]) / summary["steps"]
+    records = summary["wire"].get("warmup_collectives")
+    return None if records is None else count(records)
 
 
 def without_details(summary: Mapping[str, Any]) -> dict[str, Any]:

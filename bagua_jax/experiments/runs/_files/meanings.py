@@ -13,7 +13,8 @@ from typing import Any
 
 from bagua_jax._internal.old_versions.runs import meanings
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments.config import Run, _arguments, catalog
+from bagua_jax.experiments.config import Run, _arguments, _waiting, catalog
+from bagua_jax.experiments.config._methods import WaitingAlgorithm
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.config.strict_yaml import read_call_text
 
@@ -36,7 +37,18 @@ def read(path: Path) -> Run:
         algorithm = dataclasses.replace(written.algorithm, optimizer=own)
         return catalog.written_out(algorithm, config)
     except ConfigError:
-        return written
+        return _with_its_wait(written)
+
+
+def _with_its_wait(run: Run) -> Run:
+    """Tell the clock's ``wait`` from an own argument, without the algorithm's code."""
+    arguments = dict(run.algorithm.arguments)
+    with contextlib.suppress(ConfigError):
+        wait = _waiting.read(arguments.pop("wait", None), None, "wait")
+        if wait and run.step_seconds is not None:
+            fields = vars(run.algorithm) | {"arguments": arguments, "_wait": wait}
+            return dataclasses.replace(run, algorithm=WaitingAlgorithm(**fields))
+    return run
 
 
 def key_as_written(path: Path) -> str:

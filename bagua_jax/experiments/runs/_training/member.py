@@ -213,7 +213,9 @@ class Member:
         ``loss`` is the latest training loss.
         """
         is_rising = loss > _RISING_RATIO * abs(self._first_loss or 0)
-        options = {"stacked": program.stacked, "each_worker": self.run.eval_workers}
+        # A server has the only model.
+        each_worker = self.run.eval_workers and self.population is None
+        options = {"stacked": program.stacked, "each_worker": each_worker}
         with self._timed("evaluation"):
             found = evaluation.measure(
                 judge,

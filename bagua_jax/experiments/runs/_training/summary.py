@@ -7,8 +7,8 @@ from typing import Any
 import jax
 
 from bagua_jax import processes
-from bagua_jax.experiments.config import Run, _building
-from bagua_jax.experiments.runs import _series
+from bagua_jax.experiments.config import Run, _building, catalog, names
+from bagua_jax.experiments.runs import _fields, _series
 from bagua_jax.experiments.runs._accounting.counted import Costs
 from bagua_jax.experiments.runs._federated import Population
 from bagua_jax.experiments.runs._files.folders import (
@@ -70,6 +70,8 @@ def summarize(
         "algorithm": run.algorithm.name,
         **lengths,
         **({"formulas": formulas} if formulas else {}),
+        **({"better": task.better} if task.better else {}),
+        **({_fields.IS_OPTIMIZER: True} if _is_own_optimizer(run) else {}),
         "diverged": diverged,
         "train/loss_last_10": sum(losses) / len(losses) if losses else None,
         **final,
@@ -80,6 +82,12 @@ def summarize(
         "devices": jax.devices()[0].device_kind,
     }
     return summary, {name: journal.mark for name, journal in journals.items()}
+
+
+def _is_own_optimizer(run: Run) -> bool:
+    """Return whether a custom algorithm is an optimizer; readers cannot import it."""
+    algorithm = run.algorithm
+    return names.is_own(algorithm.name) and not catalog.uses_optimizer(algorithm)
 
 
 def _counts(first: int, steps: int, lines: list[dict[str, Any]]) -> list[int]:

@@ -343,8 +343,8 @@ MUTATIONS = {
     "unknown arguments are dropped": Mutation(
         "a misspelled argument of a config is ignored",
         "bagua_jax/experiments/config/_resolving.py",
-        "    for name, value in given.items():\n        if name not in known:\n",
-        "    for name, value in given.items():\n        if False:\n",
+        "misspelled = [name for name in given if name not in known]",
+        "misspelled = []",
         "tests/experiments/test_config.py",
     ),
     "a guard on every fall": Mutation(

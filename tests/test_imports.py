@@ -343,6 +343,8 @@ INTERNALS = {
         "experiments.runs._federated.adapter",
         "experiments.runs._federated.fields",
         "experiments.runs._federated.method",
+        "experiments.tasks._broadcasts",
+        "experiments.tasks._checks",
         "primitives._packed",
         "primitives._two_workers",
         "theory._derived.step",

@@ -174,7 +174,7 @@ notebooks: $(DEV)
 
 tables: $(DEV)
 	@set -e; for table in survey lists fields; do \
-	    $(BIN)/python -m bagua_jax.experiments._catalog.$$table; \
+	    $(BIN)/python -m bagua_jax.experiments._advice.catalog.$$table; \
 	done
 
 # The trainers get environments of their own, in .venv-trainers.

@@ -28,7 +28,7 @@ from jax.sharding import PartitionSpec as P
 
 import bagua_jax
 from bagua_jax import algorithms, compressors, processes
-from bagua_jax.experiments.runs._processes import machine
+from bagua_jax._internal.system import machine
 
 TOKENS = 128
 HEAD = 64

@@ -94,7 +94,7 @@ def model_of(params):
 
 def recorder_of(arguments, config, params):
     """Make the recorder that logs a worker's steps and models."""
-    from bagua_jax.experiments.runs._asynchronous.records import Recorder
+    from bagua_jax.experiments._train.asynchronous.records import Recorder
 
     every, run = config.eval_every, config.key
     like = model_of(params)
@@ -103,12 +103,12 @@ def recorder_of(arguments, config, params):
 
 def configure(arguments, mode: str):
     """Build the config of a mode, as `bagua-jax run` would read it."""
-    from bagua_jax.experiments.config import (
+    from bagua_jax.experiments._config import (
         AlgorithmConfig,
         ExperimentConfig,
         OptimizerConfig,
-        catalog,
     )
+    from bagua_jax.experiments._setup import catalog
 
     chosen = MODES[mode]
     steps: dict[str, Any] = {"name": "local_sgd", "local_steps": 1}
@@ -149,8 +149,8 @@ def work(arguments) -> None:
         )
 
     from bagua_jax.experiments import tasks
-    from bagua_jax.experiments.runs._asynchronous import worker as worker_loop
-    from bagua_jax.experiments.runs._asynchronous.setting import Setting
+    from bagua_jax.experiments._train.asynchronous import worker as worker_loop
+    from bagua_jax.experiments._train.asynchronous.setting import Setting
 
     config = configure(arguments, arguments.mode)
     task = with_ballast(tasks.load(arguments.task), arguments.ballast)
@@ -179,7 +179,7 @@ def work(arguments) -> None:
 def train_alone(arguments, config, task, data, worker: int, pace: float) -> None:
     """Train without any communication."""
     from bagua_jax import asynchrony
-    from bagua_jax.experiments.runs._asynchronous.worker import Trainer, paced
+    from bagua_jax.experiments._train.asynchronous.worker import Trainer, paced
     from bagua_jax.experiments.tasks.data import Shards
 
     shards = Shards.deal(data, N, config.sharding, config.batch_size, config.seed)
@@ -210,8 +210,8 @@ def train_together(arguments, config, task, data, worker: int, pace: float) -> N
     import numpy as np
 
     from bagua_jax import Workers
-    from bagua_jax.experiments.runs._asynchronous.worker import Trainer
-    from bagua_jax.experiments.runs._training import program
+    from bagua_jax.experiments._step import program
+    from bagua_jax.experiments._train.asynchronous.worker import Trainer
     from bagua_jax.experiments.tasks.data import Shards
     from benchmarks.network import process
 
@@ -339,7 +339,7 @@ def run(arguments, network, mode: str, folder: Path, kill: bool = False) -> None
 
 def records(folder: Path, worker: int) -> list[dict]:
     """Read the step records of a worker."""
-    from bagua_jax.experiments.runs._files import integrity
+    from bagua_jax.experiments._store import integrity
 
     return integrity.peek(folder / f"steps-{worker}.jsonl")
 
@@ -475,7 +475,7 @@ def main() -> int:
 def judge(arguments, mode: str, folder: Path) -> dict[str, Any]:
     """Collect the numbers of one run."""
     from bagua_jax.experiments import tasks
-    from bagua_jax.experiments.runs._asynchronous.results import averaged, staleness
+    from bagua_jax.experiments._train.asynchronous.results import averaged, staleness
 
     config = configure(arguments, mode)
     task = tasks.load(arguments.task)

@@ -70,8 +70,8 @@ def serve(size: int, into_new_pages: bool) -> None:
     import jax.numpy as jnp
 
     from bagua_jax import compressors
+    from bagua_jax._internal.system.machine import keep_freed_memory
     from bagua_jax.compressors import numerics
-    from bagua_jax.experiments.runs._processes.machine import keep_freed_memory
 
     if not into_new_pages:
         keep_freed_memory()  # as the training commands do
@@ -197,7 +197,7 @@ def main() -> None:
     if options.serve:
         serve(options.serve, options.into_new_pages)
         return
-    from bagua_jax.experiments.runs._processes.machine import processor
+    from bagua_jax._internal.system.machine import processor
 
     sides = {"now": Side(HOME, options.size)}
     if options.before:

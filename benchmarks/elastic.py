@@ -274,7 +274,7 @@ def main() -> None:
         row.update({key: round(value, 2) for key, value in row.items()})
         print(f"{name:44}", *(f"{value:17g}" for value in row.values()))
     if args.save:
-        from bagua_jax.experiments.runs._processes.machine import processor
+        from bagua_jax._internal.system.machine import processor
 
         saved = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
         saved |= {"processor": processor(), **rows}

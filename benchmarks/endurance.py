@@ -27,7 +27,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from bagua_jax.experiments.runs._processes import machine
+from bagua_jax._internal.system import machine
 
 MODES = {
     "run": ["run", "--where", "devices", "--workers", "2", "--algorithms", "bytegrad"],

@@ -30,9 +30,9 @@ from rich.progress import track
 
 import bagua_jax
 from bagua_jax import planning
+from bagua_jax._internal.system.machine import processor
 from bagua_jax.algorithms import bytegrad, gradient_allreduce
 from bagua_jax.compressors import blockwise, identity
-from bagua_jax.experiments.runs._processes.machine import processor
 from bagua_jax.experiments.tasks import gpt, text
 from bagua_jax.planning import _kernels
 from benchmarks import _overhead

@@ -31,12 +31,13 @@ import optax
 from flax import linen as nn
 from rich.console import Console
 
-from bagua_jax.experiments import config, load, tasks
-from bagua_jax.experiments._data import cohorts
-from bagua_jax.experiments._data.feed import feed
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._processes import machine
-from bagua_jax.experiments.runs._training import train
+from bagua_jax._internal.system import machine
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import load, tasks
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._setup.data import cohorts
+from bagua_jax.experiments._setup.data.feed import feed
+from bagua_jax.experiments._train import train
 from benchmarks import late_clients
 
 RATE = 0.03

@@ -12,8 +12,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments._data.feed import Feed, feed
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._setup.data.feed import Feed, feed
 
 RATES = 0.005, 0.01, 0.02, 0.05, 0.1, 0.2
 SERVER = optax.adam(0.03, b2=0.99, eps=1e-3)

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax import experiments
-from bagua_jax.experiments.runs._processes.machine import processor
+from bagua_jax._internal.system.machine import processor
 from bagua_jax.experiments.tasks import Data, Task
 
 SEEDS = [0, 1, 2]

@@ -11,9 +11,9 @@ import warnings
 import jax
 
 from bagua_jax import Workers, wire
-from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments._estimates import gpu_memory
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments._advice import gpu_memory
+from bagua_jax.experiments._advice.catalog import survey
+from bagua_jax.experiments._setup import catalog
 from benchmarks import gpu_sizes, gpu_traffic
 
 WORKERS = 64

@@ -34,15 +34,15 @@ from rich.progress import track
 
 from bagua_jax import Workers, planning, worker_local
 from bagua_jax._internal.text.columns import columns
-from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments._catalog.examples import SPECIAL_CASES
-from bagua_jax.experiments.config import (
+from bagua_jax.experiments._advice.catalog import survey
+from bagua_jax.experiments._config import (
     AlgorithmConfig,
     ExperimentConfig,
     OptimizerConfig,
-    catalog,
 )
-from bagua_jax.experiments.config.strict_yaml import read_call_text
+from bagua_jax.experiments._config.strict_yaml import read_call_text
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._setup.examples import SPECIAL_CASES
 from bagua_jax.planning import compiling
 from bagua_jax.planning._kernels import Kernel, kernels, traffic
 from benchmarks import gpu_sizes

@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bagua_jax.entries import Contract
-from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments._advice.catalog import survey
+from bagua_jax.experiments._setup import catalog
 
 HOME = Path(__file__).parents[1]
 RESULT = HOME / "benchmarks" / "results" / "growth.json"

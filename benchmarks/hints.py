@@ -24,7 +24,7 @@ import numpy as np
 
 from bagua_jax import Workers, algorithms
 from bagua_jax import compressors as C
-from bagua_jax.experiments.runs._processes import machine
+from bagua_jax._internal.system import machine
 from bagua_jax.primitives import vary_like
 
 Program = tuple[Callable[..., Any], tuple[Any, ...]]

@@ -17,9 +17,10 @@ import numpy as np
 import optax
 from rich.console import Console
 
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._training import train
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._train import train
 
 UPDATES, RUNNING, BUFFER, RATE = 2000, 100, 10, 0.05
 WIDTHS = 784, 200, 200, 10

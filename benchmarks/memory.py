@@ -31,8 +31,8 @@ import json
 import math
 from pathlib import Path
 
-from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments._advice.catalog import survey
+from bagua_jax.experiments._setup import catalog
 
 HOME = Path(__file__).parents[1]
 RESULT = HOME / "benchmarks" / "results" / "memory.json"

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from bagua_jax.experiments import studies
-from bagua_jax.experiments._estimates import losses
+from bagua_jax.experiments._advice import losses
 from bagua_jax.experiments._reports.drawing.figures import drawing
 
 FIGURE = Path(__file__).parents[1] / "experiments" / "figures" / "published_losses.png"

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from bagua_jax import activations
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments._setup import catalog
 from benchmarks.network.gpt2 import ours, problem
 from benchmarks.network.versus_ddp import ROOT
 

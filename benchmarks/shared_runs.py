@@ -25,11 +25,12 @@ import numpy as np
 import optax
 
 from bagua_jax import Workers, experiments
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs import _federated
-from bagua_jax.experiments.runs._federated import at_once
-from bagua_jax.experiments.runs._training import batched, program, stepping
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._step import federated, program, stepping
+from bagua_jax.experiments._step.federated import at_once
+from bagua_jax.experiments._train import batched
 from benchmarks.federated_by_hand import RATES
 
 SEEDS = 10
@@ -178,7 +179,7 @@ def seconds_of_step(task: tasks.Task, batch_size: int, *, is_at_once: bool) -> f
     )
     run = catalog.written_out(own.algorithms[0], own)
     source = stepping.source_of(run, task, task.data(0, run.workers))
-    server = _federated.server_of(run, task, [source])
+    server = federated.server_of(run, task, [source])
     assert server is not None
     workers = Workers.simulate(run.taking)
     built = program.build(run, task, workers, None, roles=server.cohorts, counts=False)

@@ -29,7 +29,7 @@ import optax
 
 import bagua_jax
 from bagua_jax import algorithms
-from bagua_jax.experiments.runs._processes.machine import keep_freed_memory, processor
+from bagua_jax._internal.system.machine import keep_freed_memory, processor
 from benchmarks import models
 
 RESULT = Path(__file__).parent / "results" / "simulation.json"

@@ -49,8 +49,8 @@ from typing import Any, NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from bagua_jax.experiments.runs._files import integrity
-from bagua_jax.experiments.runs._processes.machine import environment, processor
+from bagua_jax._internal.system.machine import environment, processor
+from bagua_jax.experiments._store import integrity
 
 ALGORITHMS = {
     "gradient_allreduce": {},
@@ -457,7 +457,7 @@ def cut_a_connection(rng: random.Random) -> bool:
 
 def differences(ours: Path, theirs: Path) -> list[str]:
     """List the differences between two runs, in metrics and the last checkpoint."""
-    from bagua_jax.experiments.runs._files import checkpoint
+    from bagua_jax.experiments._store import checkpoint
 
     found = []
     (a,), (b,) = (list(p.glob("*/*/metrics.jsonl")) for p in (ours, theirs))

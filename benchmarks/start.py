@@ -41,7 +41,7 @@ def covered(spans: list[tuple[float, float]]) -> float:
 def run_until_first_step(folder: str) -> None:
     """Run the command in this process; after its first step, print times and exit."""
     from bagua_jax.experiments import __main__, cli
-    from bagua_jax.experiments.runs._processes import supervise
+    from bagua_jax.experiments._jobs import supervise
 
     parse, spans = cli.parse, []
 

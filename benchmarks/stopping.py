@@ -18,8 +18,9 @@ import numpy as np
 from bagua_jax import processes
 from bagua_jax._internal.system.children import free_addresses
 from bagua_jax.experiments import cli
-from bagua_jax.experiments.runs._federated import epochs
-from bagua_jax.experiments.runs._training import devices, loop
+from bagua_jax.experiments._step import devices
+from bagua_jax.experiments._step.federated import epochs
+from bagua_jax.experiments._train import loop
 
 RUNS = {
     "steps": "digits --workers 2 --steps 500 --algorithms gradient_allreduce",

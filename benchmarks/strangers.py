@@ -58,7 +58,7 @@ def work(worker: int, addresses: list[str], files: int) -> NoReturn:
     from bagua_jax.asynchrony import PairGossip, Replica
 
     try:
-        from bagua_jax.experiments.runs._files.checkpoint import save_worker
+        from bagua_jax.experiments._store.checkpoint import save_worker
     except ImportError:  # older commits have this function under another name
         from bagua_jax.experiments.saves import (  # pyright: ignore[reportMissingImports]
             save,

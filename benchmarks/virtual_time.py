@@ -29,7 +29,7 @@ import numpy as np
 import optax
 
 from bagua_jax import virtual
-from bagua_jax.experiments.runs._processes.machine import processor
+from bagua_jax._internal.system.machine import processor
 from bagua_jax.network import ShiftedExponential
 
 DIM, ROWS = 1000, 8

@@ -170,7 +170,7 @@ def write_commands(app: object) -> None:
     import io
 
     from bagua_jax.experiments import cli
-    from bagua_jax.experiments._commands.lifecycle import usage
+    from bagua_jax.experiments._cli.lifecycle import usage
 
     os.environ["COLUMNS"] = "80"
     parts = ["# Commands", "`bagua-jax COMMAND --help` prints the same."]

@@ -16,7 +16,7 @@ import pytest
 from rich.console import Console
 
 from bagua_jax import planning
-from bagua_jax.experiments.runs._files.integrity import Journal
+from bagua_jax.experiments._store.integrity import Journal
 
 pytestmark = pytest.mark.quick
 

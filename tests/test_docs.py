@@ -18,10 +18,11 @@ import pytest
 import yaml
 from newcomer import environment
 
-from bagua_jax.experiments import config, studies
-from bagua_jax.experiments._catalog import fields
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import studies
+from bagua_jax.experiments._advice.catalog import fields
+from bagua_jax.experiments._config import claims
 from bagua_jax.experiments.cli import COMMANDS, main
-from bagua_jax.experiments.config import claims
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -214,7 +215,7 @@ def test_the_config_reference_documents_every_field():
     named = re.findall(r"^\| `(\w+)` \|", page, re.M)
     for kind in config.ExperimentConfig, config.AlgorithmConfig, config.OptimizerConfig:
         assert {field.name for field in dataclasses.fields(kind)} <= set(named)
-    command = "run python -m bagua_jax.experiments._catalog.fields"
+    command = "run python -m bagua_jax.experiments._advice.catalog.fields"
     assert fields.insert(page) == page, command
 
 

@@ -177,20 +177,9 @@ def test_imports_point_down_in_the_drawing_of_the_structure():
     assert upward == []
 
 
-# The subpackages ("rooms") of experiments by layer ("floor"), from top to bottom. Each
-# may import only from lower layers.
-FLOORS = (
-    ("__main__",),
-    ("cli",),
-    ("_commands",),
-    ("studies",),
-    ("_estimates",),
-    ("_reports", "_catalog"),
-    ("runs",),
-    ("_data",),
-    ("tasks",),
-    ("config",),
-)
+# The folders of experiments, from top to bottom. Each imports only from those below.
+STACK = """__main__ cli _cli _advice studies _reports runs _train _reuse _costs _step
+_jobs _store _setup tasks _config _digests config""".split()
 
 
 def _room(module: str) -> str:
@@ -210,30 +199,22 @@ def _arrows() -> dict[tuple[str, str], list[str]]:
     return found
 
 
-def test_imports_between_the_rooms_of_experiments_point_down():
-    floor = {room: i for i, rooms in enumerate(FLOORS) for room in rooms}
+def test_imports_between_the_folders_of_experiments_point_down():
     rooms = {_room(m) for m in MODULES if _layer(m) == 2} - {"", "configs"}
-    assert rooms == set(floor)
-    arrows = _arrows()
-    # Formulas such as 1/L, epochs and pooling need the task's data, imported lazily.
-    lazy = {
-        x.partition(":")[0].rpartition(".")[2] for x in arrows.pop(("config", "_data"))
-    }
-    assert lazy == {"_baseline", "_building", "_formulas", "catalog"}
-    # The refusal of a missing argument quotes the example of `bagua-jax list`.
-    assert all("_resolving:" in x for x in arrows.pop(("config", "_catalog")))
-    assert {a: w for a, w in arrows.items() if floor[a[0]] >= floor[a[1]]} == {}
+    assert rooms == set(STACK)
+    arrows = _arrows().items()
+    assert {a: w for a, w in arrows if STACK.index(a[0]) > STACK.index(a[1])} == {}
 
 
 def test_the_clock_has_one_door_to_the_costs():
-    costs = "bagua_jax.experiments.runs._accounting"
-    clock = [m for m in MODULES if m.startswith("bagua_jax.experiments.runs._clock")]
+    costs = "bagua_jax.experiments._costs"
+    clock = [m for m in MODULES if m.startswith("bagua_jax.experiments._costs.clock")]
     used = {name for m in clock for _, name in _uses_of(m) if name.startswith(costs)}
     assert used == {f"{costs}.counted.Costs"}
 
 
 @pytest.mark.parametrize(
-    "package", ["experiments._reports", "experiments._commands", "training._local"]
+    "package", ["experiments._reports", "experiments._cli", "training._local"]
 )
 def test_folders_import_down_the_list_in_their_package(package: str):
     prefix = f"bagua_jax.{package}."
@@ -335,14 +316,14 @@ INTERNALS = {
         "_internal.jaxprs",
         "_internal.workarounds.lookups",
         "_internal.workarounds.propagation",
-        "experiments.runs._training.rate_input",
-        "experiments.runs._training.untyped",
+        "experiments._step.rate_input",
+        "experiments._step.untyped",
         "experimental._grouping",
         "experimental._operations",
         "experimental.programs",
-        "experiments.runs._federated.adapter",
-        "experiments.runs._federated.fields",
-        "experiments.runs._federated.method",
+        "experiments._step.federated.adapter",
+        "experiments._step.federated.fields",
+        "experiments._step.federated.method",
         "experiments.tasks._broadcasts",
         "experiments.tasks._checks",
         "primitives._packed",
@@ -383,7 +364,7 @@ INTERNALS = {
     r"jax\.(extend\.mlir|interpreters).*": {
         "_internal.jaxprs",
         "_internal.workarounds.propagation",
-        "experiments.runs._training.untyped",
+        "experiments._step.untyped",
         "wire.stablehlo",
         "planning.child",
         "primitives._two_workers",
@@ -394,7 +375,7 @@ INTERNALS = {
         "wire._timetable",
         "wire.hlo",
         "planning.schedule",
-        "experiments.runs._accounting.counting",
+        "experiments._step.counting",
     },
     r"'jax\._src\.(core|shard_map)": {
         "_internal.workarounds.nested_maps",
@@ -405,7 +386,7 @@ INTERNALS = {
         "_internal.workarounds.late_devices",
         "_internal.workarounds.loaded_programs",
         "_internal.workarounds.numpy_constants",
-        "experiments.runs._training.untyped",
+        "experiments._step.untyped",
         "processes.coordinator",
         "elastic._compile_cache",
         "elastic._supervisor",
@@ -477,7 +458,7 @@ def test_only_numerics_checks_for_non_finite_values():
     assert {found.rpartition(".")[2] for found in ordered} == {"sort"}
     del places["bagua_jax.theory._derived.probes"]  # it tests code, and sends nothing
     del places["bagua_jax.compressors._short_draws"]  # it orders random words, not data
-    del places["bagua_jax.experiments.runs._federated.at_once"]  # it sorts counters
+    del places["bagua_jax.experiments._step.federated.at_once"]  # it sorts counters
     numbers = [f"bagua_jax.compressors.{name}" for name in ("numerics", "selection")]
     places.pop("bagua_jax._internal.debugging")  # it tests as the flags of JAX do
     assert list(places) == numbers, places
@@ -510,7 +491,7 @@ def test_a_local_computation_is_not_a_collective():
         "from . import algorithms",
         "import bagua_jax\nbagua_jax.algorithms.qadam(1)",
         "import importlib\nimportlib.import_module('bagua_jax.algorithms')",
-        "from bagua_jax.experiments.config import load",
+        "from bagua_jax.experiments._config import load",
     ],
 )
 def test_an_import_of_a_higher_layer_is_detected_in_any_import_form(source: str):

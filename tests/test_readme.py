@@ -29,7 +29,7 @@ from newcomer import environment
 
 import bagua_jax
 from bagua_jax.algorithms import bytegrad
-from bagua_jax.experiments import config
+from bagua_jax.experiments import _config as config
 
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"

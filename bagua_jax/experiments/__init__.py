@@ -8,17 +8,15 @@ from bagua_jax._internal import submodules as _submodules
 from bagua_jax._internal.system import opened as _opened
 
 if TYPE_CHECKING:
-    from bagua_jax.experiments._commands.python_calls.compare_call import (
-        compare as compare,
-    )
-    from bagua_jax.experiments._commands.python_calls.from_python import run as run
+    from bagua_jax.experiments._cli.python_calls.compare_call import compare as compare
+    from bagua_jax.experiments._cli.python_calls.from_python import run as run
     from bagua_jax.experiments.runs.finished import frame as frame
     from bagua_jax.experiments.runs.finished import load as load
 
 __all__ = ["compare", "frame", "load", "run"]
 _CALLS = {
-    "compare": "_commands.python_calls.compare_call",
-    "run": "_commands.python_calls.from_python",
+    "compare": "_cli.python_calls.compare_call",
+    "run": "_cli.python_calls.from_python",
 }
 
 _sys.addaudithook(_opened.note)  # a script reads its settings before it calls `run`

@@ -9,8 +9,8 @@ import sys
 
 import bagua_jax
 from bagua_jax._internal.system import extras
-from bagua_jax.experiments._commands.lifecycle import ending
-from bagua_jax.experiments._commands.shared import terminal
+from bagua_jax.experiments._cli.lifecycle import ending
+from bagua_jax.experiments._cli.shared import terminal
 
 __all__ = ["main"]
 

@@ -25,7 +25,7 @@ from typing import Any
 import jax
 
 from bagua_jax import planning
-from bagua_jax.experiments.runs._processes.machine import processor
+from bagua_jax._internal.system.machine import processor
 from bagua_jax.planning import _steps
 from bagua_jax.wire._audit import assumed_count
 from benchmarks.hiding import model, report

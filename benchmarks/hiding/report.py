@@ -12,7 +12,7 @@ import numpy as np
 from bagua_jax import network, planning
 from bagua_jax._internal.text.columns import columns
 from bagua_jax.experiments import studies
-from bagua_jax.experiments._estimates import advice
+from bagua_jax.experiments._advice import advice
 from bagua_jax.experiments._reports.drawing.figures import drawing
 from benchmarks.hiding.model import (
     EXCHANGES,

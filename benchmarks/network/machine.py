@@ -3,7 +3,7 @@
 import importlib.metadata
 import platform
 
-from bagua_jax.experiments.runs._processes.machine import processor
+from bagua_jax._internal.system.machine import processor
 
 __all__ = ["describe"]
 

@@ -12,7 +12,7 @@ import resource
 import sys
 from pathlib import Path
 
-from bagua_jax.experiments.runs._processes import machine
+from bagua_jax._internal.system import machine
 from benchmarks.network import process
 from benchmarks.network.problem import Images
 

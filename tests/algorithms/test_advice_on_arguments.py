@@ -6,7 +6,7 @@ import optax
 import pytest
 
 from bagua_jax import algorithms, compressors
-from bagua_jax.experiments.config import ConfigError, check_value
+from bagua_jax.experiments._config import ConfigError, check_value
 
 pytestmark = pytest.mark.quick
 

@@ -15,7 +15,7 @@ from stepping import AXIS, exact_problem, half, per_worker, record, steps_of
 
 from bagua_jax import Workers, compressors, primitives, varying, wire
 from bagua_jax import algorithms as alg
-from bagua_jax.experiments.config import load
+from bagua_jax.experiments._config import load
 
 PROBLEM = exact_problem(4)
 LR = PROBLEM.lr

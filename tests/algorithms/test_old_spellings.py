@@ -8,9 +8,9 @@ import pytest
 from bagua_jax import algorithms as alg
 from bagua_jax import compressors
 from bagua_jax.compressors import randk, topk
-from bagua_jax.experiments import config
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.config._plans import chosen_plan
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._setup.plans import chosen_plan
 from bagua_jax.experiments.runs.finished import flat
 
 pytestmark = [pytest.mark.quick, pytest.mark.filterwarnings("error::UserWarning")]

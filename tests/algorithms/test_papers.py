@@ -20,9 +20,9 @@ from oracles import scaffnew, scaffold, trajectory
 from bagua_jax import algorithms, compressors, theory
 from bagua_jax._internal import baselines
 from bagua_jax.entries import Entry
-from bagua_jax.experiments import config
-from bagua_jax.experiments._catalog import manual, survey
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments._advice.catalog import manual, survey
+from bagua_jax.experiments._setup import catalog
 
 N, D, CUT, STEPS, RATE = 5, 20, 12, 30, 0.05
 RNG = np.random.default_rng(0)

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from bagua_jax.experiments.runs._files import checkpoint
+from bagua_jax.experiments._store import checkpoint
 
 SWEEP = "bagua-jax sweep my_experiment.yaml --launcher slurm"
 MPIRUN = "mpirun --allow-run-as-root --bind-to none"

@@ -10,8 +10,8 @@ FILE = "folders.json"
 
 def runs_of(source: str) -> list:
     """Return the runs of a shipped config, or of an algorithm written as a dict."""
-    from bagua_jax.experiments import config
-    from bagua_jax.experiments.config import catalog
+    from bagua_jax.experiments import _config as config
+    from bagua_jax.experiments._setup import catalog
 
     if not source.startswith("{"):
         return list(catalog.resolve(config.load(source)))
@@ -24,7 +24,7 @@ def record(file: Path) -> None:
     """Write the names that the imported version gives."""
     import states
 
-    from bagua_jax.experiments import config
+    from bagua_jax.experiments import _config as config
 
     algorithms = [{"name": x.algorithm} | states.options_of(x) for x in states.rows()]
     names = {}

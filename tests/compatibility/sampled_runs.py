@@ -93,7 +93,8 @@ def batch_norm():
 
 def record(folder: Path) -> None:
     """Store the runs in ``folder``, if the imported version can sample clients."""
-    from bagua_jax.experiments import cli, config
+    from bagua_jax.experiments import _config as config
+    from bagua_jax.experiments import cli
 
     if not hasattr(config.Run, "participation"):
         return

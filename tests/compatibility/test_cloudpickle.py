@@ -15,8 +15,8 @@ from exchanging import DENSE, draw, mesh_of, mse
 
 import bagua_jax
 from bagua_jax import algorithms, compressors, primitives
-from bagua_jax.experiments import config
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments._setup import catalog
 
 
 def copied(thing):

@@ -8,10 +8,10 @@ import pytest
 from compatibility import own_runs, stored_runs
 
 from bagua_jax import experiments
-from bagua_jax.experiments.config import AlgorithmConfig, OptimizerConfig, Run
-from bagua_jax.experiments.config._methods import WaitingAlgorithm
-from bagua_jax.experiments.config._waiting import Buffer
-from bagua_jax.experiments.runs._training import sameness
+from bagua_jax.experiments._config import AlgorithmConfig, OptimizerConfig, Run
+from bagua_jax.experiments._config.methods import WaitingAlgorithm
+from bagua_jax.experiments._config.waiting import Buffer
+from bagua_jax.experiments._reuse import decisions
 from bagua_jax.processes import shard_files
 
 OWN = "absent:method"
@@ -22,7 +22,7 @@ FILES = {
 
 
 def faults(run: Run, folder: Path) -> list[str]:
-    return sameness.faults(run.stored_in(folder, run.key))
+    return decisions.faults(run.stored_in(folder, run.key))
 
 
 def faults_of(top: Path, version: str, name: str, arguments: dict, **fields) -> str:
@@ -202,7 +202,7 @@ def test_only_runs_with_ties_on_the_clock_are_named(
     (tmp_path / "summary.json").write_text(json.dumps({"rounds": 3}))
     lines = (json.dumps({"clock/seconds": x}) + "\n" for x in [0, *times])
     (tmp_path / "metrics.jsonl").write_text("".join(lines))
-    found = sameness.faults(run.stored_in(tmp_path, run.key))
+    found = decisions.faults(run.stored_in(tmp_path, run.key))
     assert ["ties on the clock" in x for x in found] == [True] * is_named
 
 

@@ -13,8 +13,9 @@ from compatibility.stored_runs import numbers
 from bagua_jax import experiments
 from bagua_jax._internal.old_versions.runs import checkpoints
 from bagua_jax.algorithms import REGISTRY
-from bagua_jax.experiments import cli, config
-from bagua_jax.experiments.runs._files import integrity
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import cli
+from bagua_jax.experiments._store import integrity
 
 pytestmark = pytest.mark.filterwarnings("default::UserWarning")
 

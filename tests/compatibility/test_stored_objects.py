@@ -19,7 +19,7 @@ from releases import FORMATS
 from bagua_jax import algorithms, network, planning, saving
 from bagua_jax._internal.old_versions import pickles
 from bagua_jax.algorithms.diloco import DiLoCoState
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments._setup import catalog
 from bagua_jax.testing import algorithms as checks
 
 pytestmark = pytest.mark.quick

@@ -22,11 +22,11 @@ from compatibility import stored_runs
 from bagua_jax import experiments
 from bagua_jax._internal.old_versions import formats
 from bagua_jax.algorithms import REGISTRY
+from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments import cli
-from bagua_jax.experiments import config as configs
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._store import folders, integrity
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._files import folders, integrity
 
 HERE = Path(__file__).parent
 VERSIONS = sorted(path.parent.name for path in HERE.glob(f"*/{stored_runs.ARCHIVE}"))

@@ -10,7 +10,7 @@ from bagua_jax import Workers
 from bagua_jax.algorithms import compressed_mean
 from bagua_jax.compressors import REGISTRY, blockwise
 from bagua_jax.compressors.text import from_text
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments._setup import catalog
 
 BLOCK = 50
 

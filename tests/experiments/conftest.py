@@ -11,9 +11,9 @@ import yaml
 
 from bagua_jax._internal.system import stopping
 from bagua_jax.algorithms import REGISTRY
+from bagua_jax.experiments._store import checkpoint
+from bagua_jax.experiments._train import loop
 from bagua_jax.experiments.cli import main
-from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training import loop
 
 SMALL = {
     "experiment": "small",

@@ -11,14 +11,14 @@ import pytest
 from matplotlib.figure import Figure
 
 from bagua_jax import experiments, network, wire
+from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments._reports import sweep
 from bagua_jax.experiments._reports.html import page_curves
 from bagua_jax.experiments._reports.results import effects
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.time_and_bytes import costs
-from bagua_jax.experiments.config import ConfigError
-from bagua_jax.experiments.runs._training import sameness
+from bagua_jax.experiments._reuse import decisions
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks.data import shard
 
@@ -56,7 +56,7 @@ def figures(monkeypatch):
 @pytest.fixture
 def compare(figures, monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(seeds, "experiments_of", lambda _: "e")
-    monkeypatch.setattr(sameness, "cautions", lambda _: [])
+    monkeypatch.setattr(decisions, "cautions", lambda _: [])
 
     def call(runs, **options):
         files = tmp_path / "t.md", tmp_path / "t.csv"

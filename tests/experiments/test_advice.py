@@ -14,7 +14,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, network, wire
-from bagua_jax.experiments._estimates import (
+from bagua_jax.experiments._advice import (
     advice,
     advice_lines,
     advice_report,

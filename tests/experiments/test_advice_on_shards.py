@@ -10,7 +10,7 @@ import pytest
 
 import bagua_jax
 from bagua_jax import Workers, network, wire
-from bagua_jax.experiments._estimates import advice, advice_lines, gpu_memory
+from bagua_jax.experiments._advice import advice, advice_lines, gpu_memory
 
 NODES, GPUS = 2, 4
 DRAW = np.random.default_rng(0)

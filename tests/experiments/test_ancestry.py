@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import bagua_jax
-from bagua_jax.experiments.runs._files import checkpoint, integrity
+from bagua_jax.experiments._store import checkpoint, integrity
 
 TASK = {"task": "breast_cancer"}  # its data do not depend on the number of workers
 WEIGHTS = [{"name": "local_sgd", "local_steps": 4}]

@@ -12,14 +12,9 @@ from bagua_jax import compressors, primitives
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Entry
 from bagua_jax.experiments import load, tasks
-from bagua_jax.experiments.config import (
-    ConfigError,
-    _building,
-    catalog,
-    dump,
-    parse_experiment,
-)
-from bagua_jax.experiments.runs._training import batched
+from bagua_jax.experiments._config import ConfigError, dump, parse_experiment
+from bagua_jax.experiments._setup import building, catalog
+from bagua_jax.experiments._train import batched
 from bagua_jax.topologies import Topology
 
 pytestmark = pytest.mark.quick
@@ -176,7 +171,7 @@ def test_formulas_stand_in_schedules_and_in_numeric_arguments():
     assert (got["local_steps"], own["outer_momentum"]) == (np.ceil(10 * high), high / 2)
     for tx, due in ((got["outer_optimizer"], 1e-7), (catalog.optimizer(run), 1)):
         assert -tx.update(one, tx.init(one))[0] * high / due == pytest.approx(1)
-    assert _building.evaluate(run)[1].keys() == {"ceil(10*L)", "1e-7/L", "1/L"}
+    assert building.evaluate(run)[1].keys() == {"ceil(10*L)", "1e-7/L", "1/L"}
 
 
 @pytest.mark.parametrize(

@@ -15,11 +15,11 @@ import optax
 import pytest
 
 from bagua_jax.asynchrony import Folder, read_records
-from bagua_jax.experiments import config
+from bagua_jax.experiments import _config as config
 from bagua_jax.experiments._reports.html import page
+from bagua_jax.experiments._store import checkpoint, folders, integrity
+from bagua_jax.experiments._train.asynchronous.records import Recorder
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._asynchronous.records import Recorder
-from bagua_jax.experiments.runs._files import checkpoint, folders, integrity
 from bagua_jax.experiments.runs.finished import load
 
 pytestmark = pytest.mark.quick

@@ -9,8 +9,8 @@ import pytest
 from oracles import Oracle, scaffnew, scaffold, trajectory
 
 from bagua_jax.experiments import load, tasks
-from bagua_jax.experiments._data import cohorts
-from bagua_jax.experiments.runs._files import checkpoint
+from bagua_jax.experiments._setup.data import cohorts
+from bagua_jax.experiments._store import checkpoint
 
 pytestmark = pytest.mark.quick
 

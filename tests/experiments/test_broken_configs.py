@@ -12,7 +12,8 @@ import yaml
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from bagua_jax.experiments import cli, config
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import cli
 from bagua_jax.experiments.config.messages import NEXT_MISTAKE
 
 # The command would only print warnings, so they must not fail these tests.

@@ -5,9 +5,9 @@ import pytest
 
 from bagua_jax import Workers, network, wire
 from bagua_jax.experiments import cli
-from bagua_jax.experiments._commands import calibrate
-from bagua_jax.experiments._estimates import calibrated
-from bagua_jax.experiments.runs._processes import supervise
+from bagua_jax.experiments._advice import calibrated
+from bagua_jax.experiments._cli import calibrate
+from bagua_jax.experiments._jobs import supervise
 from bagua_jax.network import measuring
 from bagua_jax.primitives import bare_collective
 

@@ -10,13 +10,15 @@ import jax.numpy as jnp
 import pytest
 from rich.console import Console
 
-from bagua_jax.experiments import config, tasks
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._config import ConfigError, claims
+from bagua_jax.experiments._config.claims import Verdict
 from bagua_jax.experiments._reports import report
 from bagua_jax.experiments._reports.settings.comparison import Result
-from bagua_jax.experiments.config import ConfigError, catalog, claims
-from bagua_jax.experiments.config.claims import Verdict
-from bagua_jax.experiments.runs._files import integrity
-from bagua_jax.experiments.runs._training import program
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._step import program
+from bagua_jax.experiments._store import integrity
 from bagua_jax.experiments.runs.finished import Finished
 
 pytestmark = pytest.mark.quick

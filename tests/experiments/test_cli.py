@@ -16,10 +16,11 @@ import numpy as np
 import pytest
 
 from bagua_jax import algorithms
-from bagua_jax.experiments import cli, config, tasks
-from bagua_jax.experiments._catalog import lists, manual, stored_lists
-from bagua_jax.experiments.runs._files import checkpoint, integrity
-from bagua_jax.experiments.runs._training import loop, progress
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import cli, tasks
+from bagua_jax.experiments._advice.catalog import lists, manual, stored_lists
+from bagua_jax.experiments._store import checkpoint, integrity
+from bagua_jax.experiments._train import loop, progress
 
 pytestmark = pytest.mark.quick
 
@@ -59,7 +60,7 @@ def test_help_and_lists_need_no_jax(tmp_path):
     assert done.stdout.startswith("Sections: algorithms (")
 
 
-STORE_LISTS = "run python -m bagua_jax.experiments._catalog.lists"
+STORE_LISTS = "run python -m bagua_jax.experiments._advice.catalog.lists"
 
 
 @pytest.mark.release_except("plan")

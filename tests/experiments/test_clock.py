@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from bagua_jax import network
-from bagua_jax.experiments import config
+from bagua_jax.experiments import _config as config
 from bagua_jax.experiments._reports.time_and_bytes import clock
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments.config.messages import ConfigError
 
 pytestmark = pytest.mark.quick

@@ -14,9 +14,9 @@ from bagua_jax import Workers, experiments, saving
 from bagua_jax._internal.system import busy_files, local_folders
 from bagua_jax.asynchrony import stores
 from bagua_jax.experiments import cli
-from bagua_jax.experiments._commands.python_calls import objects
+from bagua_jax.experiments._cli.python_calls import objects
+from bagua_jax.experiments._store import checkpoint, integrity
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.runs._files import checkpoint, integrity
 
 pytestmark = pytest.mark.quick
 

@@ -5,7 +5,9 @@ import sys
 
 import pytest
 
-from bagua_jax.experiments.config import _code, _digests, names
+from bagua_jax.experiments._config import names
+from bagua_jax.experiments._digests import code
+from bagua_jax.experiments._digests import files as _digests
 
 MAIN = '''
 import edit_helper
@@ -66,9 +68,9 @@ def forget() -> None:
 
 
 def digests() -> dict[str, str]:
-    with _code.command():
+    with code.command():
         names.find("edit_main:method", {}, "method", "here")
-        return _code.digests(["edit_main:method"])
+        return code.digests(["edit_main:method"])
 
 
 def in_a_new_process() -> dict[str, str]:
@@ -118,7 +120,7 @@ def test_a_definition_counts_if_it_may_be_looked_up(edit, use):
 
 def test_a_digest_is_the_same_in_every_version_of_python():
     text = b"class A:\n def f(s, *a): return f'{a[0]!r:>{s}} {{' \"b\" f'{a=}', u'x'"
-    assert _code.parse("a.py", text).digest({"A"}) == "d77026ded239acff:A"
+    assert code.parse("a.py", text).digest({"A"}) == "d77026ded239acff:A"
 
 
 def test_a_reloaded_module_has_the_digest_of_its_new_file(edit):

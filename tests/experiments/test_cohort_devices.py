@@ -9,8 +9,8 @@ from pathlib import Path
 import jax
 import pytest
 
-from bagua_jax.experiments.runs._federated import dealing, epochs, memory
-from bagua_jax.experiments.runs._training import devices as run_devices
+from bagua_jax.experiments._step import devices as run_devices
+from bagua_jax.experiments._step.federated import dealing, epochs, memory
 
 pytestmark = pytest.mark.quick
 

@@ -10,6 +10,7 @@ from scipy import stats
 
 from bagua_jax import network, wire
 from bagua_jax.experiments import load
+from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments._reports.drawing import figures
 from bagua_jax.experiments._reports.html import page
 from bagua_jax.experiments._reports.results import ranking
@@ -17,8 +18,7 @@ from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.tables import result_tables
 from bagua_jax.experiments._reports.time_and_bytes import costs
-from bagua_jax.experiments.config import ConfigError
-from bagua_jax.experiments.config.networks import network_of
+from bagua_jax.experiments._setup.networks import network_of
 from bagua_jax.experiments.runs.finished import Finished
 
 QADAM = {"name": "qadam", "learning_rate": 0.1, "warmup_steps": 2}

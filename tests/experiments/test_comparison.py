@@ -8,7 +8,7 @@ import pytest
 from bagua_jax.experiments import cli
 from bagua_jax.experiments._reports import report
 from bagua_jax.experiments._reports.settings import comparison
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments._setup import catalog
 
 MORE = {
     "steps": 4,

@@ -11,14 +11,14 @@ import pytest
 
 from bagua_jax import compressors, network, topologies
 from bagua_jax.algorithms import choco_sgd
-from bagua_jax.experiments import config
-from bagua_jax.experiments.config import (
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments._config import (
     AlgorithmConfig,
     ConfigError,
     ExperimentConfig,
     OptimizerConfig,
-    catalog,
 )
+from bagua_jax.experiments._setup import catalog
 
 pytestmark = [pytest.mark.quick, pytest.mark.fast]
 

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from bagua_jax import experiments
-from bagua_jax.experiments._commands.comparisons import config_runs
+from bagua_jax.experiments._cli.comparisons import config_runs
 from bagua_jax.experiments.cli import main
 from bagua_jax.experiments.runs.finished import Finished
 

@@ -8,11 +8,12 @@ import pytest
 
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.entries import Entry
-from bagua_jax.experiments import config, load
-from bagua_jax.experiments._catalog import survey
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import load
+from bagua_jax.experiments._advice.catalog import survey
+from bagua_jax.experiments._costs import rounds
 from bagua_jax.experiments._reports.time_and_bytes import clock
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._accounting import rounds
+from bagua_jax.experiments._setup import catalog
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # of so short a run
 

@@ -34,7 +34,7 @@ from cost_laws.reading import AXES, COSTS, bits, network, quietly
 
 from bagua_jax import experiments
 from bagua_jax._internal.system import stopping
-from bagua_jax.experiments.config import ConfigError
+from bagua_jax.experiments._config import ConfigError
 
 LATE = "plain, clock, first 1"
 WARM = "warm-up"

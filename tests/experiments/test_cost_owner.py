@@ -12,8 +12,8 @@ from rich.console import Console
 
 from bagua_jax import experiments
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments._data.feed import feed
 from bagua_jax.experiments._reports.terminal import Table
+from bagua_jax.experiments._setup.data.feed import feed
 
 RUNNER = Path(experiments.__file__).parent
 KEYS = re.compile(
@@ -21,12 +21,12 @@ KEYS = re.compile(
     r"|link_parts|samples_by_step|sample_unit|clock/(?!seconds)\w+|\w*_per_worker"
 )
 OTHERS = {
-    "_estimates/wire.py": "prints a count of its own",
-    "config/claims.py": "a claim names a key, and configs cannot import runs",
+    "_advice/wire.py": "prints a count of its own",
+    "_config/claims.py": "a claim names a key, and configs cannot import runs",
     "studies/frontier.py": "times its own, scaled messages",
     "studies/loss_table.py": "has records of its own",
-    "_catalog/survey.py": "the same",
-    "_catalog/lists.py": "the same",
+    "_advice/catalog/survey.py": "the same",
+    "_advice/catalog/lists.py": "the same",
 }
 LATE = {"name": "gradient_allreduce", "label": "late", "wait": {"first": 1}}
 CLOCK = {
@@ -43,9 +43,9 @@ def keys_read_in(path):
             key = node.slice
         elif isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "get":
             key = next(iter(node.args), None)
-        elif isinstance(node, ast.ImportFrom) and "_accounting" in (node.module or ""):
+        elif isinstance(node, ast.ImportFrom) and "_costs" in (node.module or ""):
             names = node.module.rpartition(".")[2], *(x.name for x in node.names)
-            yield from {"_origins", "_timetable"}.intersection(names)
+            yield from {"origins", "timetable"}.intersection(names)
         parts = key.values if isinstance(key, ast.JoinedStr) else [key]
         text = "".join(str(x.value) for x in parts if isinstance(x, ast.Constant))
         yield from [text] if KEYS.fullmatch(text) else []
@@ -53,7 +53,7 @@ def keys_read_in(path):
 
 @pytest.mark.quick
 def test_only_the_accounts_read_costs_by_their_keys():
-    paths = (x for x in RUNNER.rglob("*.py") if "_accounting" not in x.parts)
+    paths = (x for x in RUNNER.rglob("*.py") if "_costs" not in x.parts)
     readers = {x.relative_to(RUNNER).as_posix() for x in paths if any(keys_read_in(x))}
     assert readers == OTHERS.keys()
 

@@ -9,7 +9,7 @@ import pytest
 from flax import linen as nn
 
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import ConfigError
+from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments.tasks import networks
 from bagua_jax.experiments.tasks.data import Data, Shards, shard, stratified_split
 from bagua_jax.experiments.tasks.images import read_images

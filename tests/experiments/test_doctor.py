@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from bagua_jax.experiments.runs._processes import connectivity
+from bagua_jax.experiments._jobs import connectivity
 
 pytestmark = pytest.mark.quick
 

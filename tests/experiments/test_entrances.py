@@ -14,11 +14,12 @@ import pytest
 
 from bagua_jax import branches, experiments
 from bagua_jax.entries import algorithm
-from bagua_jax.experiments._data import inputs
-from bagua_jax.experiments.config import _schedule_ends
+from bagua_jax.experiments._reuse import verdicts
+from bagua_jax.experiments._setup import schedule_ends
+from bagua_jax.experiments._setup.data import inputs
+from bagua_jax.experiments._store import async_flags, origin
+from bagua_jax.experiments._train import batched
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._files import async_flags, origin
-from bagua_jax.experiments.runs._training import batched, verdicts
 from bagua_jax.experiments.tasks import Data, Task, _fingerprint
 
 # One step at the rate 1 takes the parameter to the mean of the rows.
@@ -185,7 +186,7 @@ def test_a_schedule_with_a_loop_or_a_log_is_not_run_for_a_warning(show, capsys):
         show("{}" if show is jax.debug.print else print, count)
         return 1.0
 
-    _schedule_ends.warn_if_unfinished(schedule, 20, "it")
+    schedule_ends.warn_if_unfinished(schedule, 20, "it")
     jax.effects_barrier()
     assert not capsys.readouterr().out
 

@@ -12,14 +12,15 @@ import pytest
 
 from bagua_jax import experiments, network
 from bagua_jax._internal.extra_args import extra_args, starts_from_init
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments._estimates import search
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._advice import search
+from bagua_jax.experiments._advice.catalog import survey
+from bagua_jax.experiments._costs import links, totals
 from bagua_jax.experiments._reports.html import page
 from bagua_jax.experiments._reports.time_and_bytes import clock, traffic
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._accounting import links, totals
-from bagua_jax.experiments.runs._training import summary
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._train import summary
 
 STEPS = 123  # which ends inside of a round
 COLLECTIVES = "psum pmean pmax pmin psum_scatter all_gather all_to_all ppermute".split()

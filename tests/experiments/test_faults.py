@@ -15,10 +15,11 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers
-from bagua_jax.experiments._data.feed import Feed
+from bagua_jax.experiments._setup.data.feed import Feed
+from bagua_jax.experiments._step import program
+from bagua_jax.experiments._store import checkpoint
+from bagua_jax.experiments._train import loop
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training import loop, program
 from bagua_jax.experiments.tasks import TASKS
 from bagua_jax.experiments.tasks.data import Shards
 

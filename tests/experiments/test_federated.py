@@ -8,13 +8,15 @@ from rich.console import Console
 
 from bagua_jax import compressors, primitives
 from bagua_jax._internal.jaxprs.weighting import with_weights
-from bagua_jax.experiments import cli, config, load, tasks
-from bagua_jax.experiments._data import cohorts, partitions
-from bagua_jax.experiments._data.feed import feed
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._federated import memory
-from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training import evaluation, train
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import cli, load, tasks
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._setup.data import cohorts, partitions
+from bagua_jax.experiments._setup.data.feed import feed
+from bagua_jax.experiments._step import evaluation
+from bagua_jax.experiments._step.federated import memory
+from bagua_jax.experiments._store import checkpoint
+from bagua_jax.experiments._train import train
 from bagua_jax.experiments.tasks._owners import with_owners
 
 LABELS = np.arange(6000) % 10

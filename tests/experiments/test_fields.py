@@ -5,13 +5,14 @@ import json
 
 import pytest
 
-from bagua_jax.experiments._commands import asynchronous
-from bagua_jax.experiments._data import inputs
-from bagua_jax.experiments._data.feed import feed
+from bagua_jax.experiments._cli import asynchronous
+from bagua_jax.experiments._config import Conditions
 from bagua_jax.experiments._reports.settings import seeds
-from bagua_jax.experiments.config import Conditions, _own_fields
+from bagua_jax.experiments._setup import own_fields
+from bagua_jax.experiments._setup.data import inputs
+from bagua_jax.experiments._setup.data.feed import feed
+from bagua_jax.experiments._train.asynchronous.worker import Trainer
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._asynchronous.worker import Trainer
 
 VALUES = {
     "workers": 2,
@@ -76,10 +77,10 @@ def test_every_field_that_identifies_a_run_is_listed():
 
 
 def test_the_fields_state_what_is_tuned_and_what_an_entry_may_set():
-    assert {*_own_fields.ALLOWED} >= {"workers", "batch_size", "clip_before"}
+    assert {*own_fields.ALLOWED} >= {"workers", "batch_size", "clip_before"}
     assert {*seeds._TUNED} >= {"optimizer", "batch_size", "clip_before"}
     assert {"workers", "sharding", "seed"}.isdisjoint(seeds._TUNED)
-    assert "sharding" not in _own_fields.ALLOWED
+    assert "sharding" not in own_fields.ALLOWED
 
 
 @pytest.fixture

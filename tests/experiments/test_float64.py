@@ -7,10 +7,11 @@ import numpy as np
 import pytest
 
 from bagua_jax import compressors
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training import float64
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._step import float64
+from bagua_jax.experiments._store import checkpoint
 
 WIDE = {"task": "breast_cancer", "batch_size": "full", "compute": "float64"}
 

@@ -14,8 +14,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from bagua_jax.experiments.runs._asynchronous.records import Recorder
-from bagua_jax.experiments.runs._files import integrity
+from bagua_jax.experiments._store import integrity
+from bagua_jax.experiments._train.asynchronous.records import Recorder
 
 
 @contextlib.contextmanager

@@ -13,10 +13,10 @@ import pytest
 from bagua_jax import compressors, entries, experiments, primitives, topologies
 from bagua_jax.algorithms import Memory, bytegrad, gradients
 from bagua_jax.experiments import cli, tasks
-from bagua_jax.experiments._commands.python_calls import from_python
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments._cli.python_calls import from_python
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._step import counting
 from bagua_jax.experiments.config.messages import ConfigError, Diverged, RunError
-from bagua_jax.experiments.runs._accounting import counting
 
 SMALL = {
     "task": "quadratic",

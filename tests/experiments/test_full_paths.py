@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from bagua_jax.experiments import config as configs
+from bagua_jax.experiments import _config as configs
+from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments._reports.results import earlier
-from bagua_jax.experiments.config import ConfigError, sweep
+from bagua_jax.experiments._setup import sweep
 
 pytestmark = pytest.mark.quick
 

@@ -11,17 +11,13 @@ import pytest
 
 from bagua_jax._internal import compiling
 from bagua_jax._internal.jaxprs import sizes
-from bagua_jax.experiments import config, load, tasks
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import load, tasks
 from bagua_jax.experiments._reports import sweep as tables
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._federated import at_once
-from bagua_jax.experiments.runs._training import (
-    batched,
-    compile_time,
-    loop,
-    scalars,
-    stepping,
-)
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._step import compile_time, scalars, stepping
+from bagua_jax.experiments._step.federated import at_once
+from bagua_jax.experiments._train import batched, loop
 
 RATE = "optimizer.learning_rate"
 STEPS = {"where": "simulate", "steps": 6, "checkpoint_every": 6}

@@ -4,8 +4,8 @@ import pytest
 
 from bagua_jax.elastic import _supervisor
 from bagua_jax.experiments import cli
-from bagua_jax.experiments._commands import asynchronous
-from bagua_jax.experiments._commands.lifecycle import idle_flags
+from bagua_jax.experiments._cli import asynchronous
+from bagua_jax.experiments._cli.lifecycle import idle_flags
 
 JOIN = "launch --elastic 2:4 -n 2 --join 127.0.0.1:9"
 LINES = {  # a command line: the flags in it that have no effect

@@ -13,8 +13,10 @@ import numpy as np
 import pytest
 from flax import linen as nn
 
-from bagua_jax.experiments import cli, config, tasks
-from bagua_jax.experiments.config import ConfigError, catalog, optimizers
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import cli, tasks
+from bagua_jax.experiments._config import ConfigError
+from bagua_jax.experiments._setup import catalog, optimizers
 from bagua_jax.experiments.tasks import _image_files, _image_models, _images, _memory
 
 pytestmark = pytest.mark.quick

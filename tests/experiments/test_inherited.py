@@ -10,9 +10,10 @@ import numpy as np
 import optax
 import pytest
 
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._training import inherited
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._reuse import inherited
+from bagua_jax.experiments._setup import catalog
 
 
 def injected(learning_rate):

@@ -9,9 +9,9 @@ import pandas as pd
 import pytest
 
 from bagua_jax._internal.old_versions import formats
+from bagua_jax.experiments._store import integrity
+from bagua_jax.experiments._store.integrity import Journal, Unchecked
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._files import integrity
-from bagua_jax.experiments.runs._files.integrity import Journal, Unchecked
 
 pytestmark = pytest.mark.quick
 

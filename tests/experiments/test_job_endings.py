@@ -10,10 +10,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from bagua_jax.experiments._commands.sweeps import sbatch
+from bagua_jax._internal.system import machine
+from bagua_jax.experiments._cli.sweeps import sbatch
+from bagua_jax.experiments._jobs import recovery
 from bagua_jax.experiments._reports import sweep as tables
-from bagua_jax.experiments.runs._processes import machine
-from bagua_jax.experiments.runs._training import devices, loop, recovery
+from bagua_jax.experiments._step import devices
+from bagua_jax.experiments._train import loop
 
 TASK = """
 import contextlib, os, pathlib
@@ -32,7 +34,7 @@ def tracker(run):
     yield
 """
 KILLER = """
-from bagua_jax.experiments.runs._training import member
+from bagua_jax.experiments._train import member
 
 def write(self, *args, plain=member.Member.write):
     if str(self.run.seed) in os.environ.get("FATAL_SEEDS", ""):

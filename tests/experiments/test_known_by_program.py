@@ -21,11 +21,13 @@ from bagua_jax import experiments, theory
 from bagua_jax._internal.jaxprs import digests
 from bagua_jax._internal.system import opened, stopping
 from bagua_jax.entries import algorithm
-from bagua_jax.experiments import cli, config, tasks
-from bagua_jax.experiments.config import _caches, catalog
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import cli, tasks
+from bagua_jax.experiments._digests import caches
+from bagua_jax.experiments._reuse import sources, traced, verdicts
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._train.member import Member
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._training import sources, traced, verdicts
-from bagua_jax.experiments.runs._training.member import Member
 from bagua_jax.experiments.tasks import _fingerprint, from_model
 
 # Two steps at the rate 0.5 take the parameter to three quarters of y + target.
@@ -397,7 +399,7 @@ def test_a_grid_traces_once_for_each_method_and_our_own_code_never(session):
 
 
 def trace_of(**fields):
-    _caches.clear()
+    caches.clear()
     usual = {"experiment": "e", "task": "own_federated:task", "batch_size": 2}
     experiment = config.parse_experiment(usual | fields)
     run = catalog.written_out(experiment.algorithms[0], experiment)

@@ -14,8 +14,9 @@ from sklearn.datasets import dump_svmlight_file
 from sklearn.linear_model import LogisticRegression
 
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments._data import partitions
-from bagua_jax.experiments.config import ConfigError, catalog, parse_experiment
+from bagua_jax.experiments._config import ConfigError, parse_experiment
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._setup.data import partitions
 from bagua_jax.experiments.tasks import _libsvm, _libsvm_file, _libsvm_rows
 
 

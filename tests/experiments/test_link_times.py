@@ -9,11 +9,13 @@ import pytest
 
 from bagua_jax import experiments, network, topologies
 from bagua_jax.algorithms import REGISTRY
-from bagua_jax.experiments import config
-from bagua_jax.experiments._data import inputs, partitions
-from bagua_jax.experiments.config import ConfigError, catalog
-from bagua_jax.experiments.runs import _clock, _fields
-from bagua_jax.experiments.runs._training import member
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments._config import ConfigError
+from bagua_jax.experiments._costs import clock
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._setup.data import inputs, partitions
+from bagua_jax.experiments._train import member
+from bagua_jax.experiments.runs import _fields
 
 SGD = "gradient_allreduce"
 FIELDS = {
@@ -45,7 +47,7 @@ def fields_of(entry, **changes):
 
 
 def seconds(entry, **changes):
-    (run,) = _clock.resolve(config.parse_experiment(fields_of(entry, **changes)))
+    (run,) = clock.resolve(config.parse_experiment(fields_of(entry, **changes)))
     return run._timeline.seconds
 
 
@@ -111,7 +113,7 @@ def test_a_slow_link_makes_a_long_run_short():
 
 def test_a_long_timeline_is_that_of_its_steps(monkeypatch):
     fields = {"step_seconds": "1ms+1ms", "link": "10kbit@1s"}
-    monkeypatch.setattr("bagua_jax.experiments.runs._clock.peers._SAMPLE", 7)
+    monkeypatch.setattr("bagua_jax.experiments._costs.clock.peers._SAMPLE", 7)
     found = seconds(SGD, steps=None, seconds=3600, **fields)
     longer = seconds(SGD, steps=len(found), **fields)
     assert np.array_equal(found, longer[:-1]) and found[-1] <= 3600 < longer[-1]
@@ -236,7 +238,7 @@ def test_a_baseline_keeps_the_folder_of_its_separate_command():
 
 def test_a_baseline_on_a_clock_takes_steps_instead_of_epochs():
     fields = baseline(SGD, local_epochs=2, steps=None, seconds=5)
-    (run,) = _clock.resolve(config.parse_experiment(fields))
+    (run,) = clock.resolve(config.parse_experiment(fields))
     assert run._timeline.seconds.tolist() == [0, 1, 2, 3, 4, 5]
 
 

@@ -14,10 +14,10 @@ from any_optimizer import ALGORITHMS, OPTIMIZERS, START, N
 import bagua_jax
 from bagua_jax import Workers, algorithms, experiments
 from bagua_jax._internal.old_versions.runs import checkpoints
-from bagua_jax.experiments import config
-from bagua_jax.experiments.config import catalog, optimizers
-from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training.step import functions
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments._setup import catalog, optimizers
+from bagua_jax.experiments._step.step import functions
+from bagua_jax.experiments._store import checkpoint
 
 pytestmark = pytest.mark.filterwarnings("ignore:`optimistic_adam` is deprecated")
 

@@ -12,7 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from bagua_jax.experiments import config, load
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import load
 from bagua_jax.experiments.studies import frontier, late_gradients, loss_table
 from bagua_jax.experiments.studies.trials import OutOfTime, Trials, climb
 

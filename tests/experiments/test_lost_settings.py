@@ -8,11 +8,13 @@ from pathlib import Path
 import pytest
 
 from bagua_jax import aggregators, algorithms
-from bagua_jax.experiments import cli, config
-from bagua_jax.experiments._catalog import examples, manual
-from bagua_jax.experiments._commands import sweep, tune
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import cli
+from bagua_jax.experiments._advice.catalog import manual
+from bagua_jax.experiments._cli import sweep, tune
+from bagua_jax.experiments._config import names
 from bagua_jax.experiments._reports.quality import direction, stalled
-from bagua_jax.experiments.config import catalog, names, optimizers
+from bagua_jax.experiments._setup import catalog, examples, optimizers
 from bagua_jax.experiments.runs.finished import Finished
 
 BASE = {"experiment": "e", "task": "quadratic", "workers": 4}

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from bagua_jax.experiments.runs._processes import machine
+from bagua_jax._internal.system import machine
 from bagua_jax.processes import devices
 
 FAULTS = """

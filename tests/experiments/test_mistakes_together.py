@@ -8,8 +8,11 @@ import pytest
 from bagua_jax import experiments
 from bagua_jax._internal.system import redaction
 from bagua_jax.entries import REGISTRY, algorithm
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments.config import ConfigError, _secrets, catalog
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._config import ConfigError
+from bagua_jax.experiments._config import secrets as _secrets
+from bagua_jax.experiments._setup import catalog
 
 pytestmark = pytest.mark.quick
 

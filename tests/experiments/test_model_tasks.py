@@ -10,11 +10,12 @@ import pytest
 from flax import linen as nn
 
 from bagua_jax import Workers
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._step import program
+from bagua_jax.experiments._store import checkpoint
 from bagua_jax.experiments.config.messages import RunError, describe_exception
-from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training import program
 from bagua_jax.experiments.tasks import Data, Task, _checks, _owners, from_model
 
 pytestmark = pytest.mark.quick

@@ -8,7 +8,7 @@ import pytest
 from flax import linen as nn
 
 from bagua_jax import planning
-from bagua_jax.experiments.runs._training import devices
+from bagua_jax.experiments._step import devices
 from bagua_jax.experiments.tasks import from_model
 
 RING = {"workers": 8, "algorithms": [{"name": "decentralized", "topology": "ring"}]}

@@ -11,9 +11,10 @@ import pytest
 from bagua_jax import experiments, theory
 from bagua_jax.algorithms import gradient_allreduce
 from bagua_jax.entries import algorithm
-from bagua_jax.experiments import config as configs
-from bagua_jax.experiments._commands.shared import task_flags
-from bagua_jax.experiments.config import ConfigError, _unreached, catalog, sweep
+from bagua_jax.experiments import _config as configs
+from bagua_jax.experiments._cli.shared import task_flags
+from bagua_jax.experiments._config import ConfigError
+from bagua_jax.experiments._setup import catalog, sweep, unused_settings
 from bagua_jax.experiments.runs import _fields
 
 RATE = "optimizer.learning_rate"
@@ -235,4 +236,4 @@ def test_the_keyword_optimizer_follows_the_same_rule(lab):
 def test_shipped_optimizers_reach_their_algorithms():
     for name in configs.shipped():
         config = configs.load(name)
-        assert not any(_unreached.of(x, config) for x in config.algorithms), name
+        assert not any(unused_settings.of(x, config) for x in config.algorithms), name

@@ -11,10 +11,12 @@ import numpy as np
 import pytest
 import yaml
 
-from bagua_jax.experiments import cli, config, load, tasks
-from bagua_jax.experiments._commands import tune
-from bagua_jax.experiments._commands.lifecycle import list_flags
-from bagua_jax.experiments.config import ConfigError, catalog, sweep
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import cli, load, tasks
+from bagua_jax.experiments._cli import tune
+from bagua_jax.experiments._cli.lifecycle import list_flags
+from bagua_jax.experiments._config import ConfigError
+from bagua_jax.experiments._setup import catalog, sweep
 
 pytestmark = pytest.mark.quick
 

@@ -5,7 +5,8 @@ import json
 import numpy as np
 import pytest
 
-from bagua_jax.experiments import config, tasks
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import corpus
 

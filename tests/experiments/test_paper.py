@@ -9,7 +9,7 @@ import pytest
 from matplotlib.figure import Figure
 from scipy import stats
 
-from bagua_jax.experiments._commands.shared import base
+from bagua_jax.experiments._cli.shared import base
 from bagua_jax.experiments._reports import report
 from bagua_jax.experiments._reports.drawing import colors, figures
 from bagua_jax.experiments._reports.results import ranking

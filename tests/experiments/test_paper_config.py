@@ -12,7 +12,8 @@ from scipy.special import expit
 
 from bagua_jax import compressors, primitives
 from bagua_jax.entries import REGISTRY
-from bagua_jax.experiments import config, load, tasks
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import load, tasks
 from bagua_jax.experiments.configs import _locodl
 from bagua_jax.experiments.tasks.data import shard
 from bagua_jax.experiments.tasks.images import read_images

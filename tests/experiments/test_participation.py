@@ -10,11 +10,13 @@ from oracles import scaffold, trajectory
 from bagua_jax import virtual
 from bagua_jax._internal.old_versions import formats
 from bagua_jax.algorithms import REGISTRY
-from bagua_jax.experiments import config, load, tasks
-from bagua_jax.experiments._data import cohorts
-from bagua_jax.experiments.config import _building, _server, catalog
-from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training import stepping
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import load, tasks
+from bagua_jax.experiments._setup import building, catalog
+from bagua_jax.experiments._setup import server as _server
+from bagua_jax.experiments._setup.data import cohorts
+from bagua_jax.experiments._step import stepping
+from bagua_jax.experiments._store import checkpoint
 
 N, M, H, RATE, STEPS = 6, 2, 3, 0.3, 12
 SAMPLED = {
@@ -35,7 +37,7 @@ def trained(lab, algorithm, output="runs", **changes):
     )
     assert status == 0, complaint
     (found,) = load(lab.folder(algorithm["name"], output))
-    rounds = range(STEPS // _building.period(found.run))
+    rounds = range(STEPS // building.period(found.run))
     mask = [np.isin(range(N), cohorts.of_round(found.run, k)) for k in rounds]
     return checkpoint.newest(found.folder / "checkpoints")[1], np.transpose(mask)
 

@@ -12,7 +12,7 @@ from bagua_jax import Workers, saving
 from bagua_jax.elastic import _copy_files
 from bagua_jax.elastic._copies import Copies, Copy
 from bagua_jax.experiments._reports import report
-from bagua_jax.experiments.runs._files import checkpoint, folders, integrity
+from bagua_jax.experiments._store import checkpoint, folders, integrity
 
 SIZE = 5000
 

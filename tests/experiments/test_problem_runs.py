@@ -13,7 +13,7 @@ from bagua_jax import experiments, theory
 from bagua_jax._internal.workarounds.numpy_constants import enable_x64
 from bagua_jax.algorithms import ef21, local_sgd
 from bagua_jax.compressors import topk
-from bagua_jax.experiments.config import ConfigError
+from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments.tasks import _from_loss, _libsvm
 
 RNG = np.random.default_rng(0)

@@ -17,7 +17,7 @@ import pytest
 
 from bagua_jax import processes
 from bagua_jax._internal.system.children import free_addresses
-from bagua_jax.experiments.runs._processes import supervise
+from bagua_jax.experiments._jobs import supervise
 from bagua_jax.processes import addresses
 
 ALGORITHMS = [
@@ -393,7 +393,7 @@ def watch(
     start = (
         "import os, signal, sys, time\n"
         "from pathlib import Path\n"
-        "from bagua_jax.experiments.runs._processes.supervise import beat, tie\n"
+        "from bagua_jax.experiments._jobs.supervise import beat, tie\n"
         "tie()\n"
         "me = int(os.environ['BAGUA_JAX_PROCESS'][0])\n"
         f"count = Path({str(tmp_path)!r}) / f'attempts{{me}}'\n"

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from bagua_jax.experiments.runs._training import progress
+from bagua_jax.experiments._train import progress
 
 
 @pytest.mark.parametrize("step_s, every", [(1, 10), (40, 3), (500, 1)])

@@ -15,7 +15,7 @@ from bagua_jax.algorithms import ef21, gradients, weights
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import algorithm
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import ConfigError
+from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments.runs import _as_trained, _proved
 from bagua_jax.experiments.tasks import _curvature
 from bagua_jax.theory._bounds import proof

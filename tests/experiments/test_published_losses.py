@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from bagua_jax.experiments._estimates import losses
-from bagua_jax.experiments._estimates.losses import Published, estimate
+from bagua_jax.experiments._advice import losses
+from bagua_jax.experiments._advice.losses import Published, estimate
 
 ROOT = Path(__file__).parents[2]
 

@@ -9,11 +9,12 @@ import pytest
 from bagua_jax import experiments, saving
 from bagua_jax._internal import compiling
 from bagua_jax.algorithms import REGISTRY
-from bagua_jax.experiments._catalog.examples import EXAMPLES
-from bagua_jax.experiments.config import catalog, optimizers, parse_experiment
-from bagua_jax.experiments.config._lookup import parameters
-from bagua_jax.experiments.runs._training import devices, program, rate_input, stepping
-from bagua_jax.experiments.runs._training.sharing import Grid
+from bagua_jax.experiments._config import parse_experiment
+from bagua_jax.experiments._setup import catalog, optimizers
+from bagua_jax.experiments._setup.examples import EXAMPLES
+from bagua_jax.experiments._setup.lookup import parameters
+from bagua_jax.experiments._step import devices, program, rate_input, stepping
+from bagua_jax.experiments._step.sharing import Grid
 from bagua_jax.experiments.tasks import Data, Task
 
 RATE = 0.137  # large, so that the last bit of an update reaches the model

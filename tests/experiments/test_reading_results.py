@@ -11,8 +11,8 @@ import pytest
 from bagua_jax import experiments
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import tasks
+from bagua_jax.experiments._config import names
 from bagua_jax.experiments._reports.quality import direction
-from bagua_jax.experiments.config import names
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 
 CODE = """

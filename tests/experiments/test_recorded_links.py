@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from bagua_jax import experiments
+from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments._reports.time_and_bytes import origins, traffic
-from bagua_jax.experiments.runs._accounting import totals
 
 EXPECTED = "expected from the stated shares"
 

@@ -12,8 +12,8 @@ from bagua_jax import Workers, branches, primitives, worker_local
 from bagua_jax.experiments._reports import report
 from bagua_jax.experiments._reports.quality.curves import trailing_median
 from bagua_jax.experiments._reports.settings.comparison import Result
-from bagua_jax.experiments.runs._accounting.counting import wire_facts
-from bagua_jax.experiments.runs._training.progress import progress
+from bagua_jax.experiments._step.counting import wire_facts
+from bagua_jax.experiments._train.progress import progress
 from bagua_jax.experiments.runs.finished import Finished
 
 pytestmark = pytest.mark.quick

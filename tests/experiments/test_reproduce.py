@@ -15,11 +15,11 @@ import numpy as np
 import pytest
 
 from bagua_jax import buckets, network, wire
-from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments.studies.models import WORKLOADS, parameters
-from bagua_jax.experiments.studies.reproduce import compare, counts, model, page, tables
-from bagua_jax.experiments.studies.reproduce import what_if as what_if_
-from bagua_jax.experiments.studies.reproduce.cells import Table
+from bagua_jax.experiments._advice.catalog import survey
+from bagua_jax.experiments._advice.models import WORKLOADS, parameters
+from bagua_jax.experiments._advice.reproduce import compare, counts, model, page, tables
+from bagua_jax.experiments._advice.reproduce import what_if as what_if_
+from bagua_jax.experiments._advice.reproduce.cells import Table
 from bagua_jax.network import GBIT, Link, Network
 
 pytestmark = pytest.mark.quick
@@ -41,7 +41,7 @@ def test_every_workload_and_program_has_stored_counts(numbers):
     for programs in numbers["programs"].values():
         assert set(programs) == set(counts.PROGRAMS)
     assert set(numbers["library"]) <= {survey.label(row) for row in survey.SURVEY}, (
-        "run python -m bagua_jax.experiments.studies.reproduce.counts again"
+        "run python -m bagua_jax.experiments._advice.reproduce.counts again"
     )
 
 

@@ -15,9 +15,10 @@ import numpy as np
 import pytest
 
 from bagua_jax import saving
-from bagua_jax.experiments import config, tasks
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._store import checkpoint, folders, integrity
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._files import checkpoint, folders, integrity
 
 ALGORITHMS = {
     "gradient_allreduce": {},

@@ -9,8 +9,8 @@ import jax
 import numpy as np
 import pytest
 
-from bagua_jax.experiments.runs._federated import roles
-from bagua_jax.experiments.runs._training import stepping
+from bagua_jax.experiments._step import stepping
+from bagua_jax.experiments._step.federated import roles
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:it. the .* unknown|bytes are not",  # FedNova's lax.cond

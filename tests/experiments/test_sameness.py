@@ -16,9 +16,9 @@ import pytest
 
 from bagua_jax import experiments
 from bagua_jax._internal.jaxprs import digests as program_digests
-from bagua_jax.experiments.runs._files import folders, integrity
-from bagua_jax.experiments.runs._training import verdicts
-from bagua_jax.experiments.runs._training.member import Member
+from bagua_jax.experiments._reuse import verdicts
+from bagua_jax.experiments._store import folders, integrity
+from bagua_jax.experiments._train.member import Member
 from bagua_jax.experiments.tasks import Data, _fingerprint
 
 pytestmark = pytest.mark.filterwarnings("always::UserWarning")

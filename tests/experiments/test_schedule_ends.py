@@ -4,8 +4,8 @@ import warnings
 
 import pytest
 
-from bagua_jax.experiments import config
-from bagua_jax.experiments.config import catalog, optimizers
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments._setup import catalog, optimizers
 
 
 @pytest.mark.quick

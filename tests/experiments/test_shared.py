@@ -6,9 +6,10 @@ Runs that cannot be batched are trained separately.
 import numpy as np
 import pytest
 
-from bagua_jax.experiments import config, load, tasks
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._training import batched, loop
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import load, tasks
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._train import batched, loop
 
 SMALL = {
     "where": "simulate",

@@ -9,6 +9,7 @@ import pytest
 
 from bagua_jax import experiments, theory
 from bagua_jax._internal import compiling
+from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._reports import report, sweep
 from bagua_jax.experiments._reports.drawing import aligned, drawn, figures, loss_figures
 from bagua_jax.experiments._reports.drawing.layout import Layout
@@ -17,9 +18,8 @@ from bagua_jax.experiments._reports.quality import curves
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.settings.comparison import Result
 from bagua_jax.experiments._reports.time_and_bytes import costs
-from bagua_jax.experiments.config import _caches
-from bagua_jax.experiments.runs._files import integrity
-from bagua_jax.experiments.runs._training import evaluation
+from bagua_jax.experiments._step import evaluation
+from bagua_jax.experiments._store import integrity
 from bagua_jax.experiments.runs.finished import Finished
 
 PROBLEM = theory.from_loss(lambda x, y: ((x - y) ** 2).mean(), 1.0, np.eye(2))
@@ -58,7 +58,7 @@ def test_a_command_parses_each_record_once(tmp_path, monkeypatch):
 def test_damage_within_a_command_is_noticed(tmp_path):
     path = tmp_path / "metrics.jsonl"
     integrity.Journal(path, "run", [{"step": k} for k in range(5)]).close()
-    with _caches.for_a_command():
+    with caches.for_a_command():
         assert len(integrity.read(path, "run").records) == 5
         assert "another run" in integrity.read(path, "other").fault
         assert not integrity.read(path, "run").fault

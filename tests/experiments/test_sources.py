@@ -7,9 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._training import sources
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._reuse import sources
+from bagua_jax.experiments._setup import catalog
 
 FILES = {
     "own_algo.py": """

@@ -9,10 +9,11 @@ import optax
 import pytest
 
 from bagua_jax import experiments
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._reuse import ancestry
+from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._training import ancestry
 
 ADAM = {"name": "adam", "learning_rate": 0.05}
 COMMON = {"task": "breast_cancer", "optimizer": ADAM}

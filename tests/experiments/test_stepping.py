@@ -6,8 +6,9 @@ import signal
 import numpy as np
 import pytest
 
-from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training import loop, stepping
+from bagua_jax.experiments._step import stepping
+from bagua_jax.experiments._store import checkpoint
+from bagua_jax.experiments._train import loop
 from bagua_jax.experiments.tasks import Shards
 
 LONG = {"where": "simulate", "steps": 60, "eval_every": 25, "checkpoint_every": 50}

@@ -12,9 +12,10 @@ from two_processes import run_two
 
 from bagua_jax._internal.system import stopping
 from bagua_jax.experiments import cli
-from bagua_jax.experiments.runs._federated import epochs
-from bagua_jax.experiments.runs._files import checkpoint, integrity
-from bagua_jax.experiments.runs._training import loop, stepping
+from bagua_jax.experiments._step import stepping
+from bagua_jax.experiments._step.federated import epochs
+from bagua_jax.experiments._store import checkpoint, integrity
+from bagua_jax.experiments._train import loop
 
 RARE = {"where": "simulate", "checkpoint_every": 1000}
 
@@ -166,7 +167,7 @@ import os, pathlib, sys, time
 import jax
 from bagua_jax._internal.system import stopping
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.runs._processes import supervise
+from bagua_jax.experiments._jobs import supervise
 
 def listen(step):
     order = pathlib.Path("strike")

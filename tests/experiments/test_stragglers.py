@@ -14,12 +14,14 @@ from event_loop import SLOW, adamw, mixes, moves, one_epoch, sgd
 
 from bagua_jax import experiments, network, virtual
 from bagua_jax.algorithms import REGISTRY
-from bagua_jax.experiments import cli, config
-from bagua_jax.experiments._data import cohorts
-from bagua_jax.experiments.config import ConfigError
-from bagua_jax.experiments.runs import _clock
-from bagua_jax.experiments.runs._federated import at_once, memory, roles
-from bagua_jax.experiments.runs._training import member, sharing
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import cli
+from bagua_jax.experiments._config import ConfigError
+from bagua_jax.experiments._costs import clock
+from bagua_jax.experiments._setup.data import cohorts
+from bagua_jax.experiments._step import sharing
+from bagua_jax.experiments._step.federated import at_once, memory, roles
+from bagua_jax.experiments._train import member
 from bagua_jax.experiments.tasks.data import generator
 
 FIELDS = {
@@ -62,7 +64,7 @@ def fields_of(*algorithms, **changes):
 
 
 def timeline_of(algorithm, **changes):
-    (run,) = _clock.resolve(config.parse_experiment(fields_of(algorithm, **changes)))
+    (run,) = clock.resolve(config.parse_experiment(fields_of(algorithm, **changes)))
     return run._timeline
 
 

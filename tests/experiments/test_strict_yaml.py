@@ -4,9 +4,9 @@ import time
 
 import pytest
 
-from bagua_jax.experiments import config
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments._config.strict_yaml import MAX_BYTES, read_yaml
 from bagua_jax.experiments.config.messages import ConfigError, quote, shorten
-from bagua_jax.experiments.config.strict_yaml import MAX_BYTES, read_yaml
 
 pytestmark = pytest.mark.quick
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bagua_jax.experiments._commands.sweeps import sbatch
+from bagua_jax.experiments._cli.sweeps import sbatch
 from bagua_jax.experiments._reports import sweep as tables
 
 pytestmark = pytest.mark.quick

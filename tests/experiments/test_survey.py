@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from bagua_jax.algorithms import REGISTRY
-from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments._catalog.examples import EXAMPLES
+from bagua_jax.experiments._advice.catalog import survey
+from bagua_jax.experiments._setup.examples import EXAMPLES
 
 pytestmark = pytest.mark.quick
 
@@ -22,7 +22,7 @@ def test_every_algorithm_and_every_stored_count_has_a_row():
     assert {row.algorithm for row in survey.SURVEY} == set(REGISTRY)
     assert len(ROWS) == len(survey.SURVEY)
     assert set(survey.read()) <= set(ROWS), (
-        "run python -m bagua_jax.experiments._catalog.survey again"
+        "run python -m bagua_jax.experiments._advice.catalog.survey again"
     )
 
 

@@ -10,8 +10,10 @@ import stat
 import numpy as np
 import pytest
 
-from bagua_jax.experiments import config, load
-from bagua_jax.experiments.config import ConfigError, sweep
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import load
+from bagua_jax.experiments._config import ConfigError
+from bagua_jax.experiments._setup import sweep
 
 SMALL = {
     "where": "simulate",

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import ConfigError
+from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments.tasks.data import Shards
 
 

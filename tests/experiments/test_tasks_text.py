@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import ConfigError
+from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments.tasks import text
 from bagua_jax.experiments.tasks.data import Shards
 from bagua_jax.experiments.tasks.gpt import GPT

@@ -11,10 +11,10 @@ import pytest
 import threadpoolctl
 
 from bagua_jax import experiments
+from bagua_jax._internal.system import machine
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments._data import precision
-from bagua_jax.experiments.runs._processes import machine
-from bagua_jax.experiments.runs._training import verdicts
+from bagua_jax.experiments._reuse import verdicts
+from bagua_jax.experiments._setup.data import precision
 
 STUDY = """
 import os

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from bagua_jax.experiments._commands.shared import terminal
+from bagua_jax.experiments._cli.shared import terminal
 
 pytestmark = pytest.mark.quick
 
@@ -172,7 +172,7 @@ def test_ctrl_c_during_training_leaves_a_resumable_run(tmp_path):
 def test_an_ignored_ctrl_c_stays_ignored():
     program = (
         "import signal; signal.signal(2, signal.SIG_IGN);"
-        "from bagua_jax.experiments._commands.shared import terminal;"
+        "from bagua_jax.experiments._cli.shared import terminal;"
         "terminal.stop_at_once(); terminal.interruptible();"
         "print(signal.getsignal(2) is signal.SIG_IGN)"
     )

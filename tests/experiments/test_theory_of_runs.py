@@ -13,8 +13,8 @@ from bagua_jax import experiments, theory
 from bagua_jax.algorithms import REGISTRY, gradients, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.experiments import tasks
+from bagua_jax.experiments._config import Conditions, ConfigError
 from bagua_jax.experiments._reports.drawing import theory_lines
-from bagua_jax.experiments.config import Conditions, ConfigError
 from bagua_jax.experiments.runs import _as_trained, _theory
 from bagua_jax.theory import _names
 

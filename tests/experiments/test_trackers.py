@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
-from bagua_jax.experiments import config
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs import _delivery, trackers
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._store import tracker_requests, trackers
 
 pytestmark = pytest.mark.quick
 
@@ -110,8 +110,8 @@ def tracked(request, lab, monkeypatch):
     server = Server()
     monkeypatch.setitem(trackers.TRACKERS, request.param, server.open)
     monkeypatch.setitem(sys.modules, "mlflow", type(sys)("mlflow"))
-    monkeypatch.setattr(_delivery, "_FIRST_PAUSE_S", 0)
-    monkeypatch.setattr(_delivery, "_PAUSE_FACTOR", 0)
+    monkeypatch.setattr(tracker_requests, "_FIRST_PAUSE_S", 0)
+    monkeypatch.setattr(tracker_requests, "_PAUSE_FACTOR", 0)
     return server, functools.partial(lab.run, where="simulate", track=request.param)
 
 

@@ -6,11 +6,12 @@ import math
 import numpy as np
 import pytest
 
-from bagua_jax.experiments._estimates import search, tuning
+from bagua_jax.experiments._advice import search, tuning
+from bagua_jax.experiments._config import AlgorithmConfig, ExperimentConfig
+from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments._reports.time_and_bytes import traffic
-from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, catalog
+from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 
 pytestmark = pytest.mark.quick

@@ -11,10 +11,13 @@ from jax.sharding import PartitionSpec as P
 
 import bagua_jax
 from bagua_jax import Workers
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments.config import ConfigError, catalog, optimizers
-from bagua_jax.experiments.runs._training import member, program, train
-from bagua_jax.experiments.runs._training.gradients import gradient
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._config import ConfigError
+from bagua_jax.experiments._setup import catalog, optimizers
+from bagua_jax.experiments._step import program
+from bagua_jax.experiments._step.gradients import gradient
+from bagua_jax.experiments._train import member, train
 from bagua_jax.experiments.tasks.data import Shards, shard
 
 pytestmark = pytest.mark.quick

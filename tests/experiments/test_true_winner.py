@@ -12,14 +12,14 @@ import pytest
 from matplotlib.figure import Figure
 
 from bagua_jax import experiments
+from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments._reports.html import page
 from bagua_jax.experiments._reports.other_logs.curves_from_files import read_curves
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.time_and_bytes import costs
-from bagua_jax.experiments.config import ConfigError
-from bagua_jax.experiments.config.networks import network_of
-from bagua_jax.experiments.runs._training import sameness
+from bagua_jax.experiments._reuse import decisions
+from bagua_jax.experiments._setup.networks import network_of
 from bagua_jax.experiments.runs.finished import Finished
 
 RATE = "optimizer.learning_rate"
@@ -47,7 +47,7 @@ def made(tmp_path):
 def compare(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(Figure, "savefig", lambda *_, **__: None)
     monkeypatch.setattr(seeds, "experiments_of", lambda _: "e")
-    monkeypatch.setattr(sameness, "cautions", lambda _: [])
+    monkeypatch.setattr(decisions, "cautions", lambda _: [])
 
     def call(runs, panel="steps", **options):
         latex, csv = files = tmp_path / "t.tex", tmp_path / "t.csv"

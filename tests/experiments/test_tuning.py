@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from bagua_jax import network
-from bagua_jax.experiments import config
-from bagua_jax.experiments._estimates import search
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments._advice import search
 from bagua_jax.experiments._reports.time_and_bytes import clock
-from bagua_jax.experiments.config import catalog, sweep
+from bagua_jax.experiments._setup import catalog, sweep
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.network import ShiftedExponential

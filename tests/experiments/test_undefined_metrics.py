@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from bagua_jax import experiments
+from bagua_jax.experiments._step import evaluation
 from bagua_jax.experiments.config.messages import Diverged
-from bagua_jax.experiments.runs._training import evaluation
 from bagua_jax.experiments.tasks import Data, Task
 
 

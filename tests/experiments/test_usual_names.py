@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from bagua_jax import __version__, compressors, experiments, topologies
-from bagua_jax.experiments._commands.python_calls import usual_names
+from bagua_jax.experiments._cli.python_calls import usual_names
 from bagua_jax.experiments.config.messages import ConfigError
 
 SMALL = {"task": "quadratic", "workers": 4, "steps": 2}

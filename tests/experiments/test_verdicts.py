@@ -9,7 +9,7 @@ import pytest
 
 import bagua_jax
 from bagua_jax.experiments import load
-from bagua_jax.experiments._commands.shared import base
+from bagua_jax.experiments._cli.shared import base
 from bagua_jax.experiments._reports import report, sweep
 from bagua_jax.experiments._reports.drawing import aligned
 from bagua_jax.experiments._reports.html import page

@@ -10,7 +10,7 @@ from wire_programs import path_of, scatter_gather
 
 from bagua_jax import planning
 from bagua_jax.experiments import cli
-from bagua_jax.experiments._commands.wire import WireCommand
+from bagua_jax.experiments._cli.wire import WireCommand
 
 pytestmark = pytest.mark.quick
 

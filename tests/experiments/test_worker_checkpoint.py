@@ -13,9 +13,9 @@ import numpy as np
 import optax
 import pytest
 
+from bagua_jax.experiments._store import integrity
+from bagua_jax.experiments._store.checkpoint import load_worker, save_worker
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._files import integrity
-from bagua_jax.experiments.runs._files.checkpoint import load_worker, save_worker
 
 
 def state(seed=0, dtype=jnp.float32):

@@ -7,8 +7,9 @@ import optax
 import pytest
 import yaml
 
-from bagua_jax.experiments import cli, config
-from bagua_jax.experiments.config import catalog, optimizers, sweep
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import cli
+from bagua_jax.experiments._setup import catalog, optimizers, sweep
 
 pytestmark = pytest.mark.quick
 

@@ -12,8 +12,8 @@ from jaxlib import xla_client
 from bagua_jax._internal.system import accelerators
 from bagua_jax.elastic._hosts import Host
 from bagua_jax.experiments import cli
-from bagua_jax.experiments.runs._processes import supervise
-from bagua_jax.experiments.runs._training import devices as run_devices
+from bagua_jax.experiments._jobs import supervise
+from bagua_jax.experiments._step import devices as run_devices
 from bagua_jax.processes import devices
 
 pytestmark = pytest.mark.quick

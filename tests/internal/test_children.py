@@ -51,7 +51,7 @@ def test_the_clock_does_not_count_a_suspension(monkeypatch):
 def test_supervisors_do_not_import_jax():
     program = """
 import sys
-import bagua_jax.elastic._supervisor, bagua_jax.experiments._commands.launch
+import bagua_jax.elastic._supervisor, bagua_jax.experiments._cli.launch
 sys.exit("jax" in sys.modules)
 """
     subprocess.run([sys.executable, "-c", program], check=True)

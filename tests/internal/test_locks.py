@@ -10,7 +10,7 @@ import tempfile
 import pytest
 
 from bagua_jax._internal.system import locks
-from bagua_jax.experiments.runs._files import folders
+from bagua_jax.experiments._store import folders
 from bagua_jax.processes import _sockets
 
 
@@ -56,7 +56,7 @@ def test_no_socket_folder_counts_as_abandoned(no_locks, tmp_path, monkeypatch):
 def test_training_is_imported_without_the_modules_that_windows_lacks():
     program = (
         "import sys; sys.modules.update(fcntl=None, resource=None, pwd=None)\n"
-        "import bagua_jax.experiments.runs._training.train, bagua_jax.elastic\n"
+        "import bagua_jax.experiments._train.train, bagua_jax.elastic\n"
         "import bagua_jax.asynchrony, bagua_jax.experiments.cli"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -29,7 +29,7 @@ def test_theory_reads_an_array_exactly_and_leaves_it_usable():
 
 FIRST_SWITCH = """
 import types, jax, numpy as np
-from bagua_jax.experiments.runs._training import float64
+from bagua_jax.experiments._step import float64
 
 scales = np.array([0.3])
 kept = jax.make_jaxpr(lambda x: scales * x)(1.0)

@@ -14,7 +14,7 @@ from bagua_jax._internal.system import busy_files, windows
 from bagua_jax.asynchrony import stores
 from bagua_jax.asynchrony.hub import Hub
 from bagua_jax.experiments import cli
-from bagua_jax.experiments.runs._files import moving
+from bagua_jax.experiments._store import moving
 
 pytestmark = pytest.mark.quick
 

@@ -78,7 +78,7 @@ def a_run_starts_again():
 
 
 def a_run_is_not_started_twice():
-    from bagua_jax.experiments.runs._files import folders
+    from bagua_jax.experiments._store import folders
 
     command(f"run {TINY} --no-figures")
     (summary,) = Path().glob("runs/*/*/summary.json")

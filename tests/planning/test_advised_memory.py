@@ -11,7 +11,7 @@ import pytest
 
 from bagua_jax import network, planning
 from bagua_jax.algorithms import REGISTRY
-from bagua_jax.experiments._estimates import advice, advice_lines, gpu_memory
+from bagua_jax.experiments._advice import advice, advice_lines, gpu_memory
 from bagua_jax.planning import compiling
 
 OPTIONS = {option.label: option for option in advice.OPTIONS}

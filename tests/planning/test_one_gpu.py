@@ -12,17 +12,18 @@ import numpy as np
 import pytest
 
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import _files
-from bagua_jax.experiments.runs import _clock, _federated
-from bagua_jax.experiments.runs._federated import at_once, epochs
-from bagua_jax.experiments.runs._federated import round as rounds
-from bagua_jax.experiments.runs._training import (
+from bagua_jax.experiments._config import files as _files
+from bagua_jax.experiments._costs import clock
+from bagua_jax.experiments._step import (
     devices,
+    federated,
     float64,
     program,
     sharing,
     stepping,
 )
+from bagua_jax.experiments._step.federated import at_once, epochs
+from bagua_jax.experiments._step.federated import round as rounds
 from bagua_jax.training._per_worker import convolutions
 
 pytestmark = pytest.mark.plan
@@ -67,7 +68,7 @@ def lowered_steps(run, patch) -> list:
     patch.setattr(convolutions, "looped", lambda fn, n: fn)  # as on a GPU
     task, data = tasks.with_data(run.task, run.seed, run.workers)
     sources = [stepping.source_of(run, task, data)]
-    server = _federated.server_of(run, task, sources)
+    server = federated.server_of(run, task, sources)
     workers, roles = devices.make_workers(run), server and server.cohorts
     built = program.build(run, task, workers, None, roles=roles, counts=False)
     if server:
@@ -90,7 +91,7 @@ def test_a_shipped_run_compiles(h100s, monkeypatch, tmp_path, name, k):
         where="simulate",
         claims=(),
     )
-    (run,) = _clock.resolve(config)
+    (run,) = clock.resolve(config)
     with float64.if_asked(run):
         programs = [
             compile_for_one_gpu(step, to_machine_code=name in ("demo", "digits"))

@@ -13,7 +13,7 @@ import pytest
 import bagua_jax
 from bagua_jax import Workers, algorithms, compressors
 from bagua_jax._internal.workarounds import rounding
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments._setup import catalog
 from benchmarks import gpu_results
 from benchmarks.gpu_results import AXIS, CAST, ROUNDINGS, TOLERANCE, distance
 

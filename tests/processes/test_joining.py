@@ -211,7 +211,7 @@ import jax, jax.numpy as jnp
 from bagua_jax import *
 from bagua_jax import algorithms, processes
 from bagua_jax.asynchrony import Island
-from bagua_jax.experiments.runs._training import train
+from bagua_jax.experiments._train import train
 
 tx = algorithms.gradient_allreduce(axis_name="workers")
 mean = jax.vmap(lambda g: tx.update(g, tx.init(g))[0], axis_name="workers")
@@ -531,7 +531,7 @@ ALONE = """
 import sys
 from bagua_jax.processes import joining
 from bagua_jax.experiments import cli
-from bagua_jax.experiments.runs._training import devices
+from bagua_jax.experiments._step import devices
 
 def run(argv):
     devices.join_processes(2, {})

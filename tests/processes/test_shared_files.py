@@ -14,8 +14,8 @@ from two_processes import run_two
 from bagua_jax import Workers, saving
 from bagua_jax.asynchrony import Folder, Island
 from bagua_jax.elastic import _copy_files
+from bagua_jax.experiments._store import folders
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._files import folders
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the model needs /proc")
 
@@ -33,7 +33,7 @@ import sys
 from pathlib import Path
 import jax, jax.numpy as jnp, nfs_client, numpy as np
 from bagua_jax import Workers, processes, saving
-from bagua_jax.experiments.runs._files import checkpoint, folders
+from bagua_jax.experiments._store import checkpoint, folders
 
 address, index, top = sys.argv[1:]
 jax.distributed.initialize(address, 2, int(index))

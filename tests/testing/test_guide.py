@@ -117,7 +117,7 @@ def test_a_new_algorithm_is_listed_and_runs_before_its_bytes_are_counted(copy):
 
 @pytest.mark.release
 def test_generated_pages_include_the_new_algorithm(copy):
-    python(copy, "bagua_jax.experiments._catalog.survey")
+    python(copy, "bagua_jax.experiments._advice.catalog.survey")
     page = (copy / "docs" / "algorithms.md").read_text()
     assert "| [`strided`](../bagua_jax/algorithms/strided.py) |" in page
     assert "`strided`" in page.partition("\n\n| gossip")[0]

@@ -15,7 +15,7 @@ from sklearn.datasets import dump_svmlight_file
 from bagua_jax import testing
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import cli, frame, load, tasks
-from bagua_jax.experiments.runs._files import checkpoint
+from bagua_jax.experiments._store import checkpoint
 from bagua_jax.experiments.tasks.data import shard
 
 PAGE = (Path(__file__).parents[2] / "docs" / "own_algorithm.md").read_text()

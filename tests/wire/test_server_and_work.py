@@ -10,9 +10,10 @@ from jax import lax
 from bagua_jax import Workers, branches, buckets, compressors, primitives, traffic
 from bagua_jax.algorithms import gradients
 from bagua_jax.entries import Entry
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._accounting.links import link_facts, work_facts
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._costs.links import link_facts, work_facts
+from bagua_jax.experiments._setup import catalog
 
 D = 5000
 DENSE, TOP = 4 * D, compressors.topk(0.01)

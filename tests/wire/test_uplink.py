@@ -9,9 +9,10 @@ from table import ROWS, ids
 
 from bagua_jax import Workers, branches, compressors, primitives, topologies, traffic
 from bagua_jax import algorithms as alg
-from bagua_jax.experiments import config, tasks
-from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._accounting.links import link_facts
+from bagua_jax.experiments import _config as config
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._costs.links import link_facts
+from bagua_jax.experiments._setup import catalog
 from bagua_jax.primitives import _two_workers
 from bagua_jax.wire._links import Links, Taken, count_links
 

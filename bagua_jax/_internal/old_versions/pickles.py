@@ -8,19 +8,27 @@ from typing import IO, Any, ClassVar, NoReturn
 
 from bagua_jax._internal.old_versions import layouts, renamed_arguments
 
-_STEP = "experiments.runs._training.step"
+_STEP = "experiments._step.step"
 
 MODULES: Mapping[str, str] = {
     "_internal.added_fields": "_internal.old_versions.added_fields",
     "algorithms.memory": "error_feedback",
+    "experiments.config": "experiments._config",
+    "experiments.config._conditions": "experiments._config.conditions",
+    "experiments.config._experiment": "experiments._config.experiment",
+    "experiments.config._methods": "experiments._config.methods",
+    "experiments.config.claims": "experiments._config.claims",
+    "experiments.config.links": "experiments._setup.links",
     "experiments.data": "experiments.tasks.data",
     "experiments.measure": "experiments.studies.measure",
+    "experiments.runs._training.gradients": "experiments._step.gradients",
     "experiments.runs._training.program": _STEP,
+    "experiments.runs._training.step": _STEP,
     "experiments.runs.program": _STEP,
-    "experiments.spec": "experiments.config",
-    "experiments.spec.claims": "experiments.config.claims",
-    "experiments.spec.config": "experiments.config",
-    "experiments.spec.links": "experiments.config.links",
+    "experiments.spec": "experiments._config",
+    "experiments.spec.claims": "experiments._config.claims",
+    "experiments.spec.config": "experiments._config",
+    "experiments.spec.links": "experiments._setup.links",
     "experiments.train": _STEP,
     "guards": "training.guards",
     "loss_scale": "training.loss_scale",

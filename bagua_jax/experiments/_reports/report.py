@@ -9,6 +9,9 @@ from rich.console import Console
 from rich.text import Text
 
 from bagua_jax._internal.warning import warn
+from bagua_jax.experiments._config import ExperimentConfig, claims
+from bagua_jax.experiments._costs import totals
+from bagua_jax.experiments._costs.base import Total
 from bagua_jax.experiments._reports.drawing import colors, drawn
 from bagua_jax.experiments._reports.drawing.loss_figures import Curve, Figure, draw_all
 from bagua_jax.experiments._reports.html import page
@@ -41,16 +44,9 @@ from bagua_jax.experiments._reports.time_and_bytes import (
     traffic,
 )
 from bagua_jax.experiments._reports.time_and_bytes.clock import Clock
-from bagua_jax.experiments.config import (
-    ExperimentConfig,
-    _own_fields,
-    claims,
-)
-from bagua_jax.experiments.runs import _series
-from bagua_jax.experiments.runs._accounting import totals
-from bagua_jax.experiments.runs._accounting.base import Total
-from bagua_jax.experiments.runs._files import folders, integrity
-from bagua_jax.experiments.runs._training import sameness
+from bagua_jax.experiments._reuse import decisions
+from bagua_jax.experiments._setup import own_fields
+from bagua_jax.experiments._store import folders, integrity, series
 from bagua_jax.experiments.runs.finished import Finished
 
 
@@ -126,7 +122,7 @@ def _write_all(
         console.print("* from an earlier command with the same settings.")
     for line in _describe_left_out(compared):
         console.print(line)
-    for line in sameness.cautions([result.found for result in results]):
+    for line in decisions.cautions([result.found for result in results]):
         console.print(f"warning: {line}", soft_wrap=True)
     for failure in failures:
         console.print(f"failed: {failure}", soft_wrap=True)
@@ -332,7 +328,7 @@ def _describe_own_fields(config: ExperimentConfig, results: Sequence[Result]) ->
     """Name the fields that entries have changed; empty if there are none."""
     described = []
     for result in results:
-        own = {name: getattr(result.run, name) for name in _own_fields.ALLOWED}
+        own = {name: getattr(result.run, name) for name in own_fields.ALLOWED}
         if changed := [f"{k} {x}" for k, x in own.items() if x != getattr(config, k)]:
             described.append(f"{', '.join(changed)} for {result.label}")
     return f"The runs differ: {'; '.join(described)}." if described else ""
@@ -412,8 +408,8 @@ def _make_curve(
     on_links: bool = False,
 ) -> Curve:
     summary, lines = result.found.summary, result.found.metrics
-    steps, losses = _series.curve(lines, "train/loss")
-    at, values = _series.curve(lines, f"eval/{metric}")
+    steps, losses = series.curve(lines, "train/loss")
+    at, values = series.curve(lines, f"eval/{metric}")
     if summary.get("diverged"):  # large values would hide the other curves
         bounded = np.logical_and.accumulate(np.abs(losses) <= 10 * np.abs(losses[:1]))
         losses, steps = losses[bounded], steps[bounded]

@@ -1,4 +1,4 @@
-"""Runs: devices, training, checkpoints, run folders and supervised processes."""
+"""Finished runs, and the trackers to which a run sends its metrics."""
 
 from bagua_jax._internal import submodules as _submodules
 

@@ -13,10 +13,11 @@ from typing import Any, Protocol
 
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.numpy_constants import enable_x64
-from bagua_jax.experiments.config import Run, _caches, _code, names
+from bagua_jax.experiments._config import Run, names
+from bagua_jax.experiments._digests import caches, code
+from bagua_jax.experiments._reuse import verdicts
+from bagua_jax.experiments._store import folders, integrity, origin
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.runs._files import folders, integrity, origin
-from bagua_jax.experiments.runs._training import verdicts
 
 _CURE = "Restore the original, or run it again"
 _CURE_OF_DATA = (
@@ -54,9 +55,9 @@ def folder_of(folder: Path, summary: Mapping[str, Any]) -> Path | None:
 def command() -> Iterator[None]:
     """Begin a command, which reads the user's code as it is now; or stay in one."""
     with contextlib.ExitStack() as stack:
-        if not _caches.is_in_a_command():
-            stack.enter_context(_caches.for_a_command())
-            stack.enter_context(_code.command())
+        if not caches.is_in_a_command():
+            stack.enter_context(caches.for_a_command())
+            stack.enter_context(code.command())
         yield
 
 

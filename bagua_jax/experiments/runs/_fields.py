@@ -5,19 +5,11 @@ import inspect
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from bagua_jax.experiments.config import (
-    Conditions,
-    _arithmetic,
-    _formulas,
-    _overrides,
-    catalog,
-    names,
-)
+from bagua_jax.experiments._config import Conditions, arithmetic, names
+from bagua_jax.experiments._config.strict_yaml import read_call_text
+from bagua_jax.experiments._setup import catalog, formulas, overrides
+from bagua_jax.experiments._store.folders import IS_OPTIMIZER
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.config.strict_yaml import read_call_text
-
-IS_OPTIMIZER = "is_optimizer"
-"""A summary has this key if its custom algorithm is an optimizer."""
 
 _OMITTED_DEFAULTS = {
     field.name: field.default
@@ -38,7 +30,7 @@ def without_idle_optimizer(
     """Leave out the config's optimizer, if the algorithm is its own."""
     try:
         is_idle = catalog.entry(settings["algorithm.name"]).is_optimizer
-    except (ConfigError, KeyError):  # a user's code is not imported, and a curve has none
+    except (ConfigError, KeyError):  # a user's code is not imported; a curve has none
         is_idle = summary.get(IS_OPTIMIZER, False)
     return {
         k: x
@@ -116,13 +108,13 @@ def opened(settings: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
 
 
 def _is_call(value: Any) -> bool:
-    return isinstance(value, str) and "(" in value and not _formulas.is_formula(value)
+    return isinstance(value, str) and "(" in value and not formulas.is_formula(value)
 
 
 def _parts(key: str, value: Any) -> dict[str, Any]:
     """Return the name and the arguments of a value, with plain defaults."""
     kind = key.rpartition(".")[2]
-    if kind == "learning_rate" and not _overrides.is_schedule(value):
+    if kind == "learning_rate" and not overrides.is_schedule(value):
         return {"name": "constant", "peak": value}
     try:
         call = read_call_text(value) if isinstance(value, str) else None
@@ -148,7 +140,7 @@ def _fractions(
     kind: str, call: Mapping[Any, Any], parts: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Compute arguments such as 1/64, if their parameters are known to be numbers."""
-    written = [name for name, x in parts.items() if _arithmetic.constant(x) is not x]
+    written = [name for name, x in parts.items() if arithmetic.constant(x) is not x]
     if not written:
         return {}
     from bagua_jax.experiments.tasks import TASKS  # imports jax
@@ -176,7 +168,7 @@ def _parameters(kind: str, call: Mapping[Any, Any]) -> dict[str, inspect.Paramet
     for candidate in (kind, *_KINDS):
         try:
             with names._without_imports(takes_installed=True):  # it calls nothing
-                parameters = _overrides._parameters(candidate, call)
+                parameters = overrides._parameters(candidate, call)
         except ConfigError:  # stored runs are also read without their code
             return {}
         if parameters:

@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from bagua_jax.experiments.config import Run
+from bagua_jax.experiments._config import Run
 from bagua_jax.experiments.runs import finished
 from bagua_jax.experiments.runs.finished import Finished
 

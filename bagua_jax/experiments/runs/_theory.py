@@ -16,12 +16,14 @@ from optax.contrib import ScheduleFreeState
 from bagua_jax._internal import replication
 from bagua_jax._internal.local_steps import Briefing, ClientFacts
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments._data import feed, inputs
-from bagua_jax.experiments.config import Run, _building, _caches, names
+from bagua_jax.experiments._config import Run, names
+from bagua_jax.experiments._digests import caches
+from bagua_jax.experiments._setup import building
+from bagua_jax.experiments._setup.data import feed, inputs
+from bagua_jax.experiments._step import needs
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs import _as_trained
 from bagua_jax.experiments.runs._as_trained import Result
-from bagua_jax.experiments.runs._training import needs
 from bagua_jax.experiments.tasks import Task, _from_loss
 from bagua_jax.theory import _by_name, _names
 from bagua_jax.theory._by_name import AXIS
@@ -56,7 +58,7 @@ class _Prediction:
     least_loss: float | None  # the task quadratic records no loss
 
 
-_known: dict[str, _Prediction] = _caches.new()  # for further seeds and panels
+_known: dict[str, _Prediction] = caches.new()  # for further seeds and panels
 
 
 def of(runs: Sequence[Result]) -> Records:
@@ -181,7 +183,7 @@ def _predict(
             make, rows, start, layout.on_vectors, is_single=is_single
         )
         least_loss = problem.least_loss
-    rate = _building.learning_rate(run)  # only a scale for the test of linearity
+    rate = building.learning_rate(run)  # only a scale for the test of linearity
     try:
         curve = curves.curve(code, rate if isinstance(rate, float) else 1.0, times)
     except NotLinearError as error:
@@ -250,8 +252,8 @@ def builder(
 
     def build(factory: Factory | None) -> optax.GradientTransformationExtraArgs:
         with warnings.catch_warnings(action="ignore"):  # the run has shown them
-            algorithm = _building.relaxation(run, AXIS, None, layers, factory)
-            tx = _building.chain_of(run, layers).around(algorithm)
+            algorithm = building.relaxation(run, AXIS, None, layers, factory)
+            tx = building.chain_of(run, layers).around(algorithm)
 
         def update(updates, state, params=None, **extra):
             if any(map(_is_free, jax.tree.leaves(state, is_leaf=_is_free))):

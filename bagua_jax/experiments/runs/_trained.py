@@ -22,17 +22,12 @@ from jax.tree_util import keystr
 
 from bagua_jax._internal.old_versions.runs import format_1
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import Run
+from bagua_jax.experiments._config import Run
+from bagua_jax.experiments._store import checkpoint, encodings, sealing, splits
+from bagua_jax.experiments._store.checkpoint import Arrays
+from bagua_jax.experiments._train.asynchronous import results
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs import _as_trained
-from bagua_jax.experiments.runs._asynchronous import results
-from bagua_jax.experiments.runs._files import (
-    checkpoint,
-    encodings,
-    sealing,
-    splits,
-)
-from bagua_jax.experiments.runs._files.checkpoint import Arrays
 from bagua_jax.experiments.tasks._table_features import Encoding, encoding_of
 
 _KEY = r"""\[(\d+|'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")\]"""

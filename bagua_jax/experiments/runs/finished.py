@@ -10,21 +10,18 @@ import numpy as np
 from bagua_jax._internal.old_versions.runs import format_1
 from bagua_jax._internal.system import extras, local_folders, redaction
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments.config import Run, _keywords, names
-from bagua_jax.experiments.config.messages import RunError, unknown
-from bagua_jax.experiments.runs import _fields, _series, _undefined
-from bagua_jax.experiments.runs._accounting.base import FROM_FILE
-from bagua_jax.experiments.runs._files import (
-    integrity,
-    old_names,
-)
-from bagua_jax.experiments.runs._files.folders import (
+from bagua_jax.experiments._config import Run, keywords, names
+from bagua_jax.experiments._costs.base import FROM_FILE
+from bagua_jax.experiments._store import integrity, old_names, series, undefined
+from bagua_jax.experiments._store.folders import (
     METRICS,
     SUMMARY,
     TIMING,
     holding,
     read_run,
 )
+from bagua_jax.experiments.config.messages import RunError, unknown
+from bagua_jax.experiments.runs import _fields
 from bagua_jax.experiments.runs._loaded import Loaded
 
 if TYPE_CHECKING:
@@ -66,7 +63,7 @@ class Finished(NamedTuple):
         """Name of the run in tables and figures."""
         return self.summary["label"]
 
-    @_keywords.in_python
+    @keywords.in_python
     def model(
         self,
         part: Literal["params", "state", "table"] = "params",
@@ -115,7 +112,7 @@ class Finished(NamedTuple):
                 return self._trained.table()
             return self._trained.tree(parts.index(part))
 
-    @_keywords.in_python
+    @keywords.in_python
     def clients(self) -> list[Any]:
         """Return the training samples of each client, for results by client.
 
@@ -131,7 +128,7 @@ class Finished(NamedTuple):
         """
         import jax
 
-        from bagua_jax.experiments._data import inputs, partitions
+        from bagua_jax.experiments._setup.data import inputs, partitions
         from bagua_jax.experiments.runs import _as_trained
 
         with _as_trained.command():
@@ -140,7 +137,7 @@ class Finished(NamedTuple):
             members = partitions.split(self.run, data)
         return [jax.tree.map(operator.itemgetter(rows), data.train) for rows in members]
 
-    @_keywords.in_python
+    @keywords.in_python
     def theory(self, *, proved: bool = False) -> list[dict[str, Any]]:
         """Predict the run's expected metrics, from the transform that has trained it.
 
@@ -192,7 +189,7 @@ class Finished(NamedTuple):
         printer.text(f"<Finished {self.folder}>")
 
 
-@_keywords.in_python
+@keywords.in_python
 def load(folder: str | Path) -> list[Finished]:
     """Read all finished runs at or below a folder; no code that they name is imported.
 
@@ -215,7 +212,7 @@ def load(folder: str | Path) -> list[Finished]:
         for run in bagua_jax.experiments.load("runs/demo"):
             print(run.label, run.summary["eval/accuracy"], len(run.metrics))
     """
-    from bagua_jax.experiments.runs._training import sameness
+    from bagua_jax.experiments._reuse import decisions
 
     local_folders.require_local(folder, "experiments.load", RunError)
     top = old_names.resolve(Path(folder).expanduser())
@@ -226,8 +223,8 @@ def load(folder: str | Path) -> list[Finished]:
             f"{top} holds no finished run. Name the folder of a run, or one above it; "
             "`bagua-jax run CONFIG` makes runs under runs/."
         )
-    for line in sameness.cautions(found):
-        warn(_keywords.spoken(line))
+    for line in decisions.cautions(found):
+        warn(keywords.spoken(line))
     return found
 
 
@@ -268,8 +265,8 @@ def read_as(run: Run, folder: Path) -> Finished | None:
         if flags["exchange"] == "pairs":  # pairs use no algorithm
             settings["algorithm"] = {"name": "pairs"}
     records = journals[METRICS]
-    if any(None in record.values() for record in _series.evaluations(records)):
-        records = _undefined.left_out(records)
+    if any(None in record.values() for record in series.evaluations(records)):
+        records = undefined.left_out(records)
     return Finished(folder, flat(settings), summary, records, journals[TIMING], run)
 
 
@@ -370,7 +367,7 @@ _COSTS = (
 
 def _costs(run: Finished) -> dict[str, np.ndarray]:
     """Return each of :data:`_COSTS` up to each record; NaN if it is not counted."""
-    from bagua_jax.experiments.runs._accounting import totals  # it imports jax
+    from bagua_jax.experiments._costs import totals  # it imports jax
 
     steps = np.array([record["step"] for record in run.metrics])
     axes = totals.axes(run) | {"bytes": totals.of_worker(run) or totals.undefined}
@@ -394,7 +391,7 @@ def _with_settings(runs: list[Finished]) -> "pandas.DataFrame":
     order = (
         name
         for head, run in zip(heads, runs, strict=True)
-        for name in (*head, *_series.names(run.metrics))
+        for name in (*head, *series.names(run.metrics))
     )
     columns = dict(settings.items()) | dict(records.items())
     return pandas.DataFrame({name: columns[name] for name in order})

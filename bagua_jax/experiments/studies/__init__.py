@@ -28,8 +28,8 @@ from unittest import mock
 import numpy as np
 
 from bagua_jax._internal import submodules
+from bagua_jax._internal.system.machine import processor
 from bagua_jax.experiments._reports.drawing.figures import STYLE as STYLE
-from bagua_jax.experiments.runs._processes.machine import processor
 from bagua_jax.experiments.studies import _ipynb
 
 __all__ = [

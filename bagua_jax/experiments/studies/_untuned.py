@@ -17,14 +17,14 @@ import optax
 
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax.algorithms import REGISTRY
-from bagua_jax.experiments._catalog.examples import EXAMPLES, SPECIAL_CASES
-from bagua_jax.experiments.config import (
+from bagua_jax.experiments._config import (
     AlgorithmConfig,
     ExperimentConfig,
     OptimizerConfig,
     Run,
-    catalog,
 )
+from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._setup.examples import EXAMPLES, SPECIAL_CASES
 from bagua_jax.experiments.studies import articles
 from bagua_jax.experiments.studies.trials import Trials
 from bagua_jax.experiments.tasks import text

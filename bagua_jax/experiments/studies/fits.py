@@ -22,8 +22,8 @@ from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.compressors import Compressor
 from bagua_jax.compressors.compatibility import is_stateful, relative_error
-from bagua_jax.experiments._catalog.examples import SPECIAL_CASES
-from bagua_jax.experiments._catalog.survey import FIRST
+from bagua_jax.experiments._advice.catalog.survey import FIRST
+from bagua_jax.experiments._setup.examples import SPECIAL_CASES
 
 __all__ = [
     "CLASSES",

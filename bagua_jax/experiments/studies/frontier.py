@@ -16,13 +16,13 @@ from typing import NamedTuple
 import numpy as np
 
 from bagua_jax import network, wire
-from bagua_jax.experiments import config as configs
+from bagua_jax.experiments import _config as configs
+from bagua_jax.experiments._costs import messages
+from bagua_jax.experiments._costs.base import cumulative
 from bagua_jax.experiments._reports.terminal import human_bytes
-from bagua_jax.experiments.config import catalog, sweep
+from bagua_jax.experiments._setup import catalog, sweep
+from bagua_jax.experiments._step import devices
 from bagua_jax.experiments.config.messages import ConfigError, RunError
-from bagua_jax.experiments.runs._accounting import messages
-from bagua_jax.experiments.runs._accounting.base import cumulative
-from bagua_jax.experiments.runs._training import devices
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.studies import _untuned, articles
 from bagua_jax.experiments.studies.loss_table import ALONE, BUDGET, Row, measure

@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import optax
 
-from bagua_jax.experiments import config as configs
-from bagua_jax.experiments.runs._training import devices
+from bagua_jax.experiments import _config as configs
+from bagua_jax.experiments._step import devices
 from bagua_jax.experiments.studies import articles
 from bagua_jax.experiments.studies.trials import OutOfTime, Trial, Trials, climb
 

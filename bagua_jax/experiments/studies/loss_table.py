@@ -5,13 +5,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from bagua_jax.experiments.config import (
-    ConfigError,
-    ExperimentConfig,
-    Run,
-    catalog,
-    sweep,
-)
+from bagua_jax.experiments._config import ConfigError, ExperimentConfig, Run
+from bagua_jax.experiments._setup import catalog, sweep
 from bagua_jax.experiments.runs.finished import Finished, flat
 from bagua_jax.experiments.studies.trials import Trial, Trials, climb, neighbors
 

@@ -21,28 +21,16 @@ from rich.console import Console
 
 from bagua_jax import Workers
 from bagua_jax._internal.jaxprs import seeded
+from bagua_jax._internal.system import machine
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import (
-    AlgorithmConfig,
-    ExperimentConfig,
-    Run,
-    catalog,
-    optimizers,
-)
-from bagua_jax.experiments.config._participation import require_everyone
-from bagua_jax.experiments.runs._files import integrity
-from bagua_jax.experiments.runs._processes import machine
-from bagua_jax.experiments.runs._training import (
-    ancestry,
-    batched,
-    checks,
-    evaluation,
-    program,
-    questions,
-    stepping,
-    train,
-)
-from bagua_jax.experiments.runs._training.step import model_state
+from bagua_jax.experiments._config import AlgorithmConfig, ExperimentConfig, Run
+from bagua_jax.experiments._config.participation import require_everyone
+from bagua_jax.experiments._reuse import ancestry, questions
+from bagua_jax.experiments._setup import catalog, optimizers
+from bagua_jax.experiments._step import evaluation, program, stepping
+from bagua_jax.experiments._step.step import model_state
+from bagua_jax.experiments._store import integrity
+from bagua_jax.experiments._train import batched, checks, train
 
 __all__ = ["OutOfTime", "Trial", "Trials", "climb", "neighbors", "peak_rate"]
 

@@ -41,14 +41,14 @@ from typing import Any
 import jax
 
 from bagua_jax._internal.system import redaction
-from bagua_jax.experiments.config import _paths, names
+from bagua_jax.experiments._config import names, paths
+from bagua_jax.experiments._config.strict_yaml import read_call_text
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     RunError,
     describe_exception,
     quote,
 )
-from bagua_jax.experiments.config.strict_yaml import read_call_text
 from bagua_jax.experiments.tasks import (
     _checks,
     _files_read,
@@ -144,11 +144,10 @@ def load(name: str) -> Task:
         with _files_read.loading(name):
             task = found(**given) if callable(found) else found
     except ConfigError as error:
-        raise ConfigError(f"{error}{_paths.unset(name)}") from error.__cause__
+        raise ConfigError(f"{error}{paths.unset(name)}") from error.__cause__
     except Exception as error:
         raise ConfigError(
-            f"task: {quote(name)} failed: {_checks.describe(error)}."
-            f"{_paths.unset(name)}"
+            f"task: {quote(name)} failed: {_checks.describe(error)}.{paths.unset(name)}"
         ) from error
     if _from_loss.is_problem(task):
         return _from_loss.task_of(task)
@@ -174,7 +173,7 @@ def _find(name: str) -> tuple[str, object, dict[str, object]]:
         with _files_read.loading(f"import {bare.partition(':')[0]}"):
             found = names.find(bare, TASKS, "task", "task")
     except ConfigError as error:
-        if advice := _libsvm_file.advice(_paths.expand(name)):
+        if advice := _libsvm_file.advice(paths.expand(name)):
             raise ConfigError(f"task: {advice}") from None
         more = "For your own data and model, see docs/own_task.md."
         raise ConfigError(f"{error} {more}") from error.__cause__

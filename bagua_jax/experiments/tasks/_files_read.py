@@ -7,8 +7,9 @@ import weakref
 from collections.abc import Iterator
 from typing import Any
 
-from bagua_jax.experiments.config import _code, _digests
-from bagua_jax.experiments.config._digests import Files
+from bagua_jax.experiments._digests import code
+from bagua_jax.experiments._digests import files as _digests
+from bagua_jax.experiments._digests.files import Files
 from bagua_jax.experiments.tasks.base import Task
 
 _by_name: dict[tuple[str, str], Files] = {}
@@ -22,7 +23,7 @@ def loading(name: str) -> Iterator[None]:
     key = os.getcwd(), name
     with _digests.watching() as files:
         yield
-    if _code.was_loaded_earlier(name.removeprefix("import ")):
+    if code.was_loaded_earlier(name.removeprefix("import ")):
         files.since = 0  # nobody has watched this import
     # If nothing is read again, what was read earlier is still in use.
     if files.read or key not in _by_name:

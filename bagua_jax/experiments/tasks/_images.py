@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax.experiments.config import names
+from bagua_jax.experiments._config import names
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import _image_files, _models, _modules
 from bagua_jax.experiments.tasks._table_features import with_encoding

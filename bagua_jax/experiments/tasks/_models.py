@@ -9,7 +9,7 @@ import numpy as np
 from jax.core import Tracer
 
 from bagua_jax._internal import precision
-from bagua_jax.experiments.config import _caches
+from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments.tasks import (
     _broadcasts,
     _checks,
@@ -157,7 +157,7 @@ def _traced_once(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]
     def call(key: jax.Array) -> Any:
         if not isinstance(key, Tracer):
             return init(key)
-        command = _caches.command()
+        command = caches.command()
         if command not in jitted:
             jitted.clear()
             jitted[command] = jax.jit(functools.partial(init))  # JAX has no trace of it

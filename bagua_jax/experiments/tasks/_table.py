@@ -15,8 +15,8 @@ import numpy as np
 from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.products import in_full_precision
+from bagua_jax.experiments._config.strict_yaml import read_yaml
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
-from bagua_jax.experiments.config.strict_yaml import read_yaml
 from bagua_jax.experiments.tasks import _libsvm_file, _supervised, networks
 from bagua_jax.experiments.tasks._memory import memory_bytes
 from bagua_jax.experiments.tasks._table_features import Feature, Samples, standardized

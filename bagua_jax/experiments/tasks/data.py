@@ -12,7 +12,7 @@ import jax
 import numpy as np
 
 from bagua_jax import sampling
-from bagua_jax.experiments.config import _sharding
+from bagua_jax.experiments._config import sharding as _sharding
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.sampling import BalancedSampler
 

@@ -43,7 +43,7 @@ import jax
 from rich.console import Console
 
 from bagua_jax import network as networks
-from bagua_jax.experiments._estimates import advice
+from bagua_jax.experiments._advice import advice
 from benchmarks.network import lab, machine
 from benchmarks.network.gpt2 import ours, problem, report
 from benchmarks.network.versus_ddp import ROOT, Side, keep

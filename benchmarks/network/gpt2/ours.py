@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 
 import bagua_jax
 from bagua_jax import algorithms, compressors
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments._setup import catalog
 from bagua_jax.processes.devices import evenly
 from benchmarks.network import ours, process
 from benchmarks.network.gpt2 import problem

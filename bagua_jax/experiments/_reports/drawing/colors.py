@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from bagua_jax.experiments._reports.settings.seeds import BASELINE
-from bagua_jax.experiments.runs._files import folders
+from bagua_jax.experiments._store import folders
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 _FILE = "colors.json"

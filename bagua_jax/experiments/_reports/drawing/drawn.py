@@ -12,9 +12,9 @@ from pathlib import Path
 
 from bagua_jax.experiments._reports.drawing import colors
 from bagua_jax.experiments._reports.drawing.figures import STYLE
-from bagua_jax.experiments.runs._files import folders, integrity
-from bagua_jax.experiments.runs._files.integrity import CONFIG, METRICS, SUMMARY, TIMING
-from bagua_jax.experiments.runs._training import sameness
+from bagua_jax.experiments._reuse import decisions
+from bagua_jax.experiments._store import folders, integrity
+from bagua_jax.experiments._store.integrity import CONFIG, METRICS, SUMMARY, TIMING
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.processes.facts import code_identity
 
@@ -37,7 +37,7 @@ class Files:
             _digest([folder / "results.json", *files]),
             [run.folder for run in runs],
             sorted(colors.of_labels(runs).items()),
-            sameness.cautions(runs),
+            decisions.cautions(runs),
         )
 
     def page(self, write: Callable[[Path], None], *options: object) -> None:

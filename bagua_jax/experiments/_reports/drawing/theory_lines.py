@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._reports.drawing.layout import Layout
 from bagua_jax.experiments._reports.time_and_bytes import costs
 from bagua_jax.experiments._reports.time_and_bytes.costs import Aligned
-from bagua_jax.experiments.config import _caches
 from bagua_jax.experiments.config.messages import ConfigError
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ class Line:
         return bool(self.rounding) and layout.yscale != "linear" and not is_cut_off
 
 
-_lines: dict[tuple, Line | str] = _caches.new()  # for further panels
+_lines: dict[tuple, Line | str] = caches.new()  # for further panels
 
 
 def of(setting: Aligned, key: str) -> Line | str:

@@ -16,6 +16,11 @@ import numpy as np
 import bagua_jax
 from bagua_jax import network
 from bagua_jax._internal.system import redaction
+from bagua_jax.experiments._config import secrets as _secrets
+from bagua_jax.experiments._config.names import is_own
+from bagua_jax.experiments._costs import messages, totals
+from bagua_jax.experiments._costs.base import Total
+from bagua_jax.experiments._costs.links import in_words
 from bagua_jax.experiments._reports.drawing import colors
 from bagua_jax.experiments._reports.html import opening, page_curves
 from bagua_jax.experiments._reports.html.page_curves import is_plotted, rounded
@@ -51,15 +56,10 @@ from bagua_jax.experiments._reports.time_and_bytes.clock import (
     Clock,
     all_reduce_note,
 )
-from bagua_jax.experiments.config import _secrets, _server
-from bagua_jax.experiments.config._plans import chosen_plan
-from bagua_jax.experiments.config.names import is_own
-from bagua_jax.experiments.runs import _series
-from bagua_jax.experiments.runs._accounting import messages, totals
-from bagua_jax.experiments.runs._accounting.base import Total
-from bagua_jax.experiments.runs._accounting.links import in_words
-from bagua_jax.experiments.runs._files import origin
-from bagua_jax.experiments.runs._training import sameness
+from bagua_jax.experiments._reuse import decisions
+from bagua_jax.experiments._setup import server
+from bagua_jax.experiments._setup.plans import chosen_plan
+from bagua_jax.experiments._store import origin, series
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 _Seconds = dict[str, Total]
@@ -212,13 +212,13 @@ def _chart_data(
         networks = timed[key]
     late = _staleness_counts(run)
     chosen = dict(chosen or page_curves.visible_steps([run]))
-    steps, losses = _series.curve(run.metrics, "train/loss")
+    steps, losses = series.curve(run.metrics, "train/loss")
     kept = page_curves.places(steps, [chosen.pop("train/loss", steps)])
     steps = steps[kept].astype(int)
-    evals = _series.evaluations(run.metrics)
+    evals = series.evaluations(run.metrics)
     evaluated = np.array([record["step"] for record in evals])
     evals = [evals[i] for i in page_curves.places(evaluated, chosen.values())]
-    has_server = bool(run.run and _server.has_server(run.run))
+    has_server = bool(run.run and server.has_server(run.run))
     # A server has the only model, so these would repeat its metrics.
     repeats = [
         k for k in run.summary if has_server and re.search("_worker_|^consensus/", k)
@@ -352,7 +352,7 @@ def _effect_data(effect: effects.Effect, task: str) -> dict[str, Any]:
 
 def _opening(table: Standings, between: str) -> str:
     text = ""
-    cautions = sameness.cautions(table.runs)
+    cautions = decisions.cautions(table.runs)
     if displaced := earlier.displacements(table, table.best):
         cautions.append(earlier.warning(displaced, "bagua-jax report {}"))
     for line in cautions:

@@ -10,7 +10,7 @@ from bagua_jax.experiments._reports.drawing.layout import Layout
 from bagua_jax.experiments._reports.quality.curves import visible
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.time_and_bytes import costs
-from bagua_jax.experiments.runs import _series
+from bagua_jax.experiments._store import series
 from bagua_jax.experiments.runs.finished import Finished
 
 _LARGEST = 1e150  # of a diverging run; the square in an error must be finite
@@ -27,8 +27,8 @@ def rounded(values: Iterable[float]) -> list[float]:
 def visible_steps(runs: Sequence[Finished]) -> dict[str, np.ndarray]:
     """Return, by curve, the steps that give the mean of some seeds its outline."""
     chosen = {}
-    for name in {x for run in runs for x in _series.names(run.metrics) if _is_curve(x)}:
-        curves = (_series.curve(run.metrics, name) for run in runs)
+    for name in {x for run in runs for x in series.names(run.metrics) if _is_curve(x)}:
+        curves = (series.curve(run.metrics, name) for run in runs)
         if recorded := [curve for curve in curves if len(curve[0])]:
             steps, values = seeds.on_common_steps(recorded)
             mean = values.clip(-_LARGEST, _LARGEST).mean(0)

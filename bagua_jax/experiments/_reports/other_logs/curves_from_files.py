@@ -12,12 +12,12 @@ import numpy as np
 
 from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
+from bagua_jax.experiments._costs.base import STEP_UNIT
 from bagua_jax.experiments._reports.other_logs import curve_fields, curve_stepless
 from bagua_jax.experiments._reports.other_logs import curve_names as names
 from bagua_jax.experiments._reports.other_logs import curve_records as json_logs
 from bagua_jax.experiments._reports.other_logs.curve_series import Log, Points, choose
 from bagua_jax.experiments.config.messages import RunError, quote
-from bagua_jax.experiments.runs._accounting.base import STEP_UNIT
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 _EVENT_FILE_GLOB = "*tfevents*"

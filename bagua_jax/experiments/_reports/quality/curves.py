@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from bagua_jax.experiments._costs.base import cumulative as cumulative
+from bagua_jax.experiments._costs.base import seconds as seconds
 from bagua_jax.experiments._reports.quality import direction
-from bagua_jax.experiments.runs import _series
-from bagua_jax.experiments.runs._accounting.base import cumulative as cumulative
-from bagua_jax.experiments.runs._accounting.base import seconds as seconds
+from bagua_jax.experiments._store import series
 from bagua_jax.experiments.runs.finished import Finished
 
 _SPELLED_OUT = {
@@ -133,11 +133,11 @@ def ended_above(run: Finished) -> str:
         >>> ended_above(Finished(None, {}, {"diverged": False}, lines, [], None))
         'ended above its first loss (8, first 2): lower the learning rate'
     """
-    _, losses = _series.curve(run.metrics, "train/loss")
+    _, losses = series.curve(run.metrics, "train/loss")
     if run.summary.get("diverged") or len(losses) < 2:
         return ""
     first, last = losses[0], float(np.mean(losses[1:][-10:]))
-    evals = _series.evaluations(run.metrics)
+    evals = series.evaluations(run.metrics)
     errors = [k for r in evals[:1] for k in r if "eval/" in k and direction.sign(k) < 0]
     tested = [r[errors[0]] for r in evals if errors and errors[0] in r]
     if last <= first or (len(tested) > 1 and tested[-1] <= tested[0]):

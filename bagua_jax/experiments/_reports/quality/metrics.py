@@ -8,11 +8,11 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments._reports.quality import direction, percent
 from bagua_jax.experiments._reports.time_and_bytes import traffic
+from bagua_jax.experiments._store import series, undefined
 from bagua_jax.experiments.config.messages import ConfigError, unknown
-from bagua_jax.experiments.runs import _series, _undefined
-from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 
 TRAINING_LOSS = "training_loss"
@@ -112,7 +112,7 @@ def _last_numbers(run: Finished) -> dict[str, Any]:
     """Return the final value of each number; of the training loss, a mean of ten."""
     last = {
         key: next(record[key] for record in reversed(run.metrics) if key in record)
-        for key in _series.names(run.metrics)
+        for key in series.names(run.metrics)
         if "/" in key
     }
     last |= totals.numbers(run)
@@ -179,7 +179,7 @@ def _derived(
     values = convert([record[source] for record in defined])
     for record, value in zip(defined, values, strict=True):
         record[key] = value
-    return run._replace(summary=summary, metrics=_undefined.left_out(records))
+    return run._replace(summary=summary, metrics=undefined.left_out(records))
 
 
 def _of_task(runs: Sequence[Finished], name: str, others: Sequence[str]) -> str:

@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable
 
 from bagua_jax.experiments._reports.settings.seeds import written
-from bagua_jax.experiments.runs import _series, _undefined
+from bagua_jax.experiments._store import series, undefined
 from bagua_jax.experiments.runs.finished import Finished
 
 _ROUNDING = 1.01  # of a share that was summed in a narrow type
@@ -21,7 +21,7 @@ def factor(metric: str, runs: Iterable[Finished] = ()) -> int | None:
         return None
     largest = 0
     for run in runs:
-        _, values = _series.curve(run.metrics, metric)
+        _, values = series.curve(run.metrics, metric)
         largest = max(largest, run.summary.get(metric) or 0, values.max(initial=0))
     return next((x for x in (100, 1) if x * largest <= 100 * _ROUNDING), None)
 
@@ -33,7 +33,7 @@ def text(value: float | None, factor: int | None, sign: str = "%") -> str:
     ('93.9%', '93.9%', '0.939')
     """
     if value is None:
-        return _undefined.WORD
+        return undefined.WORD
     return f"{factor * value:.1f}{sign}" if factor else f"{value:.3g}"
 
 

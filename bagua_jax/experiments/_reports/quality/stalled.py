@@ -6,7 +6,7 @@ import numpy as np
 
 from bagua_jax.experiments._reports.quality import direction, percent
 from bagua_jax.experiments._reports.quality.curves import ended_above, words
-from bagua_jax.experiments.runs import _series
+from bagua_jax.experiments._store import series
 from bagua_jax.experiments.runs.finished import Finished
 
 _KEPT_SHARE = 0.1  # of the best progress; a run that keeps less has collapsed
@@ -54,9 +54,9 @@ def without_progress(run: Finished, metric: str) -> str:
     """Return the part of :func:`describe` that does not need a risen loss."""
     if run.run and run.run.resume_from:  # its training began in another run
         return ""
-    tested = (x for x in _series.names(run.metrics) if x.startswith("eval/"))
+    tested = (x for x in series.names(run.metrics) if x.startswith("eval/"))
     metric = next(filter(direction.sign, [metric, *tested]), "train/loss")
-    _, values = _series.curve(run.metrics, metric)
+    _, values = series.curve(run.metrics, metric)
     if len(values) < 2 or run.summary.get("diverged"):
         return ""
     if metric == "train/loss":  # batches are noisy
@@ -85,5 +85,5 @@ def without_progress(run: Finished, metric: str) -> str:
 
 
 def _has_risen(run: Finished, metric: str) -> bool:
-    _, values = _series.curve(run.metrics, metric)
+    _, values = series.curve(run.metrics, metric)
     return len(values) > 1 and values[-1] >= values[0]

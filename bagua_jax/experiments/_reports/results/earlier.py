@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from bagua_jax.experiments._config.files import find_shipped
 from bagua_jax.experiments._reports.other_logs.curves_from_files import is_curve
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
-from bagua_jax.experiments.config._files import find_shipped
-from bagua_jax.experiments.runs._files import folders, integrity
+from bagua_jax.experiments._store import folders, integrity
 from bagua_jax.experiments.runs._listed import Listed
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 

@@ -4,9 +4,9 @@ import dataclasses
 import math
 from collections.abc import Callable, Mapping, Sequence
 
+from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
-from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 
 _GREAT = 2.0  # a ratio of budgets

@@ -13,7 +13,7 @@ import numpy as np
 
 from bagua_jax.experiments._reports.settings.question import Question
 from bagua_jax.experiments._reports.time_and_bytes import costs
-from bagua_jax.experiments.runs import _undefined
+from bagua_jax.experiments._store import undefined
 from bagua_jax.experiments.runs.finished import Finished
 
 if TYPE_CHECKING:
@@ -204,7 +204,7 @@ def _fault(column: str, diverged: int, seeds: int, reached: int) -> str:
     if diverged:
         return DIVERGED
     if column in (FINAL, SCORE):
-        return _undefined.WORD
+        return undefined.WORD
     if column.endswith(_TO_TARGET) and reached < seeds:
         return f"{PARTLY} {reached} of {seeds}" if reached else MISSED
     return UNKNOWN

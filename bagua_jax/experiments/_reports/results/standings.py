@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments._reports.quality import direction, percent
 from bagua_jax.experiments._reports.results import ranking
 from bagua_jax.experiments._reports.results.pipeline import (
@@ -32,7 +33,6 @@ from bagua_jax.experiments._reports.settings.grid import (
 from bagua_jax.experiments._reports.settings.question import Question
 from bagua_jax.experiments._reports.time_and_bytes import costs
 from bagua_jax.experiments._reports.time_and_bytes.costs import Aligned
-from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 
 if TYPE_CHECKING:

@@ -11,18 +11,12 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from bagua_jax.experiments.config import (
-    AlgorithmConfig,
-    ExperimentConfig,
-    Run,
-    _own_fields,
-    catalog,
-    claims,
-)
+from bagua_jax.experiments._config import AlgorithmConfig, ExperimentConfig, Run, claims
+from bagua_jax.experiments._reuse import decisions
+from bagua_jax.experiments._setup import catalog, own_fields
+from bagua_jax.experiments._store import folders
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs import finished
-from bagua_jax.experiments.runs._files import folders
-from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks import Task
 
@@ -102,7 +96,7 @@ def gather(
     now = {algorithm.label: algorithm for algorithm in listed}
     now |= {run.label: run.algorithm for run in runs}
     # A run's algorithm has neither its entry's fields nor its optimizer.
-    now |= {x.label: x for x in config.algorithms if _own_fields.of(x) or x.optimizer}
+    now |= {x.label: x for x in config.algorithms if own_fields.of(x) or x.optimizer}
     results = [
         Result(found.label, run, found)
         for run in map(folders.find, done)
@@ -123,7 +117,7 @@ def gather(
             continue
         because = _describe_differences(found.run, expected)
         if not because and task:
-            because = sameness.changes(found.run, task)
+            because = decisions.changes(found.run, task)
         same = [r for r in results if r.run.label == algorithm.label]
         if not because and same:
             because = "another run has the same label, and the config names neither"

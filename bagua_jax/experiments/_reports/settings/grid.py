@@ -7,11 +7,11 @@ import statistics
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments._reports.settings import seeds
-from bagua_jax.experiments.config import _overrides
+from bagua_jax.experiments._setup import overrides
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.runs import _fields
-from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 if TYPE_CHECKING:
@@ -189,7 +189,7 @@ class Grid:
 
     def matches(self, word: str) -> list[str]:
         """Return the columns that a name, or its last parts, may stand for."""
-        if label := _overrides.algorithm_of(word, self._by_label):  # as in --grid
+        if label := overrides.algorithm_of(word, self._by_label):  # as in --grid
             word = word.removeprefix(f"algorithms.{label}.")
         word = re.sub(r"\blr$", "learning_rate", re.sub("[- ]", "_", word))
         columns = self._columns

@@ -1,4 +1,4 @@
-"""What a comparison asks. Only ``compare_question`` in ``_commands`` reads flags."""
+"""What a comparison asks. Only ``compare_question`` in ``_cli`` reads flags."""
 
 import dataclasses
 from collections.abc import Mapping, Sequence

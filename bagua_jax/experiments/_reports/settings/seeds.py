@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
-from bagua_jax.experiments.config import Conditions
-from bagua_jax.experiments.config._fields import having
+from bagua_jax.experiments._config import Conditions
+from bagua_jax.experiments._config.fields import having
+from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments.runs import _fields
-from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs._listed import Listed
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 from bagua_jax.network import _rates

@@ -4,9 +4,10 @@ import dataclasses
 import re
 from collections.abc import Sequence
 
+from bagua_jax.experiments._config import arithmetic
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.settings.grid import ALGORITHM, Grid, Value
-from bagua_jax.experiments.config import _arithmetic, catalog
+from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments.config.messages import ConfigError, unknown
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -84,7 +85,7 @@ def _with_values(
     for text in values:
         exact = [x for x in spellings if str(grid.as_given(x, field)) == text]
         alike = exact or [x for x in spellings if _normal(text) in spellings[x]]
-        number = _normal(_arithmetic.constant(text))  # such as 1/64
+        number = _normal(arithmetic.constant(text))  # such as 1/64
         alike = alike or [x for x in spellings if number in spellings[x]]
         if not alike:
             known = dict.fromkeys(str(grid.value(x, call)) for x in spellings)

@@ -6,12 +6,12 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal
 
+from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments._reports.results import ranking
 from bagua_jax.experiments._reports.results.pipeline import DIVERGED, UNKNOWN
 from bagua_jax.experiments._reports.settings.seeds import over_seeds, written
 from bagua_jax.experiments._reports.terminal import human_bytes
 from bagua_jax.experiments._reports.time_and_bytes import rounds, simulated, traffic
-from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 
 Place = Literal["run", "sweep", "page"]

@@ -9,15 +9,16 @@ import numpy as np
 from bagua_jax import network
 from bagua_jax._internal.warning import warn
 from bagua_jax.entries import Late
+from bagua_jax.experiments._config import Conditions, Run
+from bagua_jax.experiments._config.durations import duration
+from bagua_jax.experiments._costs import messages
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments._reports.time_and_bytes import hosts, simulated, waiting
 from bagua_jax.experiments._reports.time_and_bytes.work import Work, of_runs
-from bagua_jax.experiments.config import Conditions, Run, _building, _resolving, catalog
-from bagua_jax.experiments.config._durations import duration
+from bagua_jax.experiments._setup import building, catalog, resolving
+from bagua_jax.experiments._setup.networks import network_between, network_of
 from bagua_jax.experiments.config.messages import ConfigError, quote
-from bagua_jax.experiments.config.networks import network_between, network_of
-from bagua_jax.experiments.runs._accounting import messages
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import Network, ShiftedExponential, _rates
 from bagua_jax.network.presets import _is_preset
@@ -128,7 +129,7 @@ class Clock(NamedTuple):
         """Turn the seconds of each step's messages into those that the step waits."""
         mean = network.communication_time(sent.steady, net).seconds
         work, warmup = self.compute.asynchronous, sent.warmup_steps
-        given = run.algorithm.name, _building.evaluate(run)[0].algorithm.arguments
+        given = run.algorithm.name, building.evaluate(run)[0].algorithm.arguments
         added = host.waiting(mean, work, hosts.period(*given), delay(*given))
         waits = took * added / mean if mean else np.full_like(took, added)
         # In the warm-up every step waits for its exchange.
@@ -140,8 +141,8 @@ def _host_of(sent: messages.Messages, run: Run, net: Network) -> hosts.Host | No
     """Return a node's host, if devices would run the exchanges in the background."""
     if not run.background:
         return None
-    from bagua_jax.experiments._data import inputs
-    from bagua_jax.experiments.runs._training import background
+    from bagua_jax.experiments._setup.data import inputs
+    from bagua_jax.experiments._step import background
 
     if not background.applies_to(dataclasses.replace(run, where="devices")):
         return None
@@ -283,7 +284,7 @@ def _may_be_late(run: Finished) -> bool:
     if run.run is None:
         return False
     try:
-        return bool(_resolving.late(run.run))
+        return bool(resolving.late(run.run))
     except ConfigError:  # a user's algorithm whose code is gone
         return True
 

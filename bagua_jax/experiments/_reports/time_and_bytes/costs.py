@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from bagua_jax.experiments._costs import messages, totals
 from bagua_jax.experiments._reports.quality import direction
 from bagua_jax.experiments._reports.settings.question import Machine
 from bagua_jax.experiments._reports.settings.seeds import (
@@ -20,8 +21,7 @@ from bagua_jax.experiments._reports.time_and_bytes import (
     work,
 )
 from bagua_jax.experiments._reports.time_and_bytes.clock import Clock
-from bagua_jax.experiments.runs import _series
-from bagua_jax.experiments.runs._accounting import messages, totals
+from bagua_jax.experiments._store import series
 from bagua_jax.experiments.runs._listed import Listed
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import ShiftedExponential
@@ -220,7 +220,7 @@ def known_axes(aligned: Sequence[Aligned]) -> list[str]:
 
 def curve(run: Finished, metric: str) -> tuple[np.ndarray, np.ndarray]:
     """Return the steps at which a run recorded a number, and its values; [k] each."""
-    steps, values = _series.curve(run.metrics, metric)
+    steps, values = series.curve(run.metrics, metric)
     return steps.astype(float), values.copy()
 
 

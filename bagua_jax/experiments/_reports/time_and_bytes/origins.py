@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments._reports.time_and_bytes import costs, traffic
-from bagua_jax.experiments.runs._accounting import totals
 from bagua_jax.experiments.runs.finished import Finished
 
 _TIMES = "predicted", *costs.PACES

@@ -3,10 +3,10 @@
 import re
 from collections.abc import Iterable, Sequence
 
-from bagua_jax.experiments.config._waiting import NEVER
-from bagua_jax.experiments.runs._accounting import totals
-from bagua_jax.experiments.runs._accounting.base import STEP_UNIT
-from bagua_jax.experiments.runs._accounting.rounds import are_steps
+from bagua_jax.experiments._config.waiting import NEVER
+from bagua_jax.experiments._costs import totals
+from bagua_jax.experiments._costs.base import STEP_UNIT
+from bagua_jax.experiments._costs.rounds import are_steps
 from bagua_jax.experiments.runs.finished import Finished
 
 

@@ -5,9 +5,9 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from bagua_jax.experiments.config import Conditions, ConfigError
-from bagua_jax.experiments.runs import _series
-from bagua_jax.experiments.runs._accounting import totals
+from bagua_jax.experiments._config import Conditions, ConfigError
+from bagua_jax.experiments._costs import totals
+from bagua_jax.experiments._store import series
 from bagua_jax.experiments.runs.finished import Finished
 
 _POINTS = 500  # of a curve that has a value in every step
@@ -43,7 +43,7 @@ def at_equal_times(
     """
     config = runs[0].run
     assert config.seconds is not None
-    curves = [_series.curve(run.metrics, key) for run in runs]
+    curves = [series.curve(run.metrics, key) for run in runs]
     times = [
         totals.simulated_seconds(run)[steps]
         for run, (steps, _) in zip(runs, curves, strict=True)

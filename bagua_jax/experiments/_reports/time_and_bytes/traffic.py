@@ -9,11 +9,12 @@ import math
 from collections.abc import Sequence
 
 from bagua_jax._internal.warning import warn
+from bagua_jax.experiments._config import names
+from bagua_jax.experiments._costs import messages, totals
 from bagua_jax.experiments._reports.settings import seeds
-from bagua_jax.experiments.config import _server, names
+from bagua_jax.experiments._setup import server
+from bagua_jax.experiments._setup.networks import network_of
 from bagua_jax.experiments.config.messages import ConfigError, RunError
-from bagua_jax.experiments.config.networks import network_of
-from bagua_jax.experiments.runs._accounting import messages, totals
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network.presets import _is_preset
 
@@ -45,7 +46,7 @@ def has_nodes(runs: Sequence[Finished]) -> bool:
 
 def has_server(runs: Sequence[Finished]) -> bool:
     """Return whether a run has a server. Its links then count, and not its bytes."""
-    return any(run.run and _server.has_server(run.run) for run in runs)
+    return any(run.run and server.has_server(run.run) for run in runs)
 
 
 def is_of_a_problem(run: Finished) -> bool:
@@ -163,7 +164,7 @@ def for_parameters(runs: Sequence[Finished], parameters: float) -> list[Finished
 
 def _model_size(runs: Sequence[Finished]) -> int:
     """Count the parameters of a task. A user's code may have changed, or be gone."""
-    from bagua_jax.experiments._data import inputs
+    from bagua_jax.experiments._setup.data import inputs
 
     name = runs[0].run.task
     for run in runs if names.is_own(name) else ():

@@ -3,8 +3,8 @@
 import dataclasses
 from collections.abc import Mapping
 
-from bagua_jax.experiments.config import Conditions
-from bagua_jax.experiments.runs._accounting import messages, totals
+from bagua_jax.experiments._config import Conditions
+from bagua_jax.experiments._costs import messages, totals
 from bagua_jax.experiments.runs.finished import Finished
 
 

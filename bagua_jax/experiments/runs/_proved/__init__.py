@@ -8,7 +8,7 @@
 import dataclasses
 from collections.abc import Sequence
 
-from bagua_jax.experiments._data import feed, inputs
+from bagua_jax.experiments._setup.data import feed, inputs
 from bagua_jax.experiments.runs import _as_trained, _theory
 from bagua_jax.experiments.runs._as_trained import Result
 from bagua_jax.experiments.runs._proved import losses, method, records

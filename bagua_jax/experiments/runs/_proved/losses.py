@@ -17,10 +17,11 @@ import numpy as np
 from jax.flatten_util import ravel_pytree
 
 from bagua_jax._internal.workarounds.numpy_constants import enable_x64
-from bagua_jax.experiments._data import inputs
-from bagua_jax.experiments._data.feed import Feed
-from bagua_jax.experiments.config import Run, _caches
-from bagua_jax.experiments.runs._training import gradients, program
+from bagua_jax.experiments._config import Run
+from bagua_jax.experiments._digests import caches
+from bagua_jax.experiments._setup.data import inputs
+from bagua_jax.experiments._setup.data.feed import Feed
+from bagua_jax.experiments._step import gradients, program
 from bagua_jax.experiments.tasks import Task, _curvature, _from_loss
 from bagua_jax.theory._bounds.chain import Start
 from bagua_jax.theory._proofs.period import Problems
@@ -66,7 +67,7 @@ class Losses:
     is_single: bool
 
 
-_known: dict[tuple, Losses] = _caches.new()  # for further seeds and methods
+_known: dict[tuple, Losses] = caches.new()  # for further seeds and methods
 
 
 def require_covered(task: Task, batches: Feed) -> None:

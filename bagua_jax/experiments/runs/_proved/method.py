@@ -11,11 +11,13 @@ from typing import Any
 from bagua_jax._internal.system import extras
 from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax.compressors import Compressor
-from bagua_jax.experiments._data.feed import Feed
-from bagua_jax.experiments.config import Run, _building, _caches, catalog, names
+from bagua_jax.experiments._config import Run, names
+from bagua_jax.experiments._digests import caches
+from bagua_jax.experiments._setup import building, catalog
+from bagua_jax.experiments._setup.data.feed import Feed
+from bagua_jax.experiments._step import needs, scalars
 from bagua_jax.experiments.runs import _theory
 from bagua_jax.experiments.runs._proved.losses import Losses
-from bagua_jax.experiments.runs._training import needs, scalars
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.theory._bounds import proof
 from bagua_jax.theory._bounds.classes import Replace
@@ -37,7 +39,7 @@ _FOR_A_RUN = {
     program.PASS_THE_CLASS: "Make c an argument of the algorithm",
 }
 
-_known: dict[str, proof.Bound] = _caches.new()  # for further seeds and metrics
+_known: dict[str, proof.Bound] = caches.new()  # for further seeds and metrics
 
 
 def require_extra() -> None:
@@ -61,10 +63,10 @@ def bound_of(run: Run, task: Task, batches: Feed, losses: Losses) -> proof.Bound
     if not (is_custom or "topology" in run.algorithm.arguments):
         algorithm = identity["algorithm"] | {"seed": None}
         identity = identity | {"seed": None, "algorithm": algorithm}
-    numbers = _building.evaluate(run)[1], losses.problems, losses.start
+    numbers = building.evaluate(run)[1], losses.problems, losses.start
     key = json.dumps([identity, numbers], default=repr)
     if key not in _known:
-        _known[key] = _search(_building.evaluate(run)[0], task, batches, losses)
+        _known[key] = _search(building.evaluate(run)[0], task, batches, losses)
     return _known[key]
 
 
@@ -85,7 +87,7 @@ def _search(run: Run, task: Task, batches: Feed, losses: Losses) -> proof.Bound:
 def _prove(run: Run, task: Task, batches: Feed, losses: Losses) -> proof.Bound | None:
     build = _theory.builder(run, task, batches.sizes)
     factory = catalog.entry(run.algorithm.name).factory
-    rate = _building.learning_rate(run)
+    rate = building.learning_rate(run)
     return proof.prove(
         lambda replace: build(functools.partial(_with_others, factory, replace)),
         needs.model_shapes(run, task),
@@ -117,7 +119,7 @@ def _without_proof(
     run: Run, prove: Callable[[Run], proof.Bound | None], smoothness: float
 ) -> str:
     """Try smaller learning rates, and say what was found."""
-    rate = _building.learning_rate(run)
+    rate = building.learning_rate(run)
     places = _places_of(rate, run)
     fault = "its schedule has no proof"
     shares = _SHARES if places else []

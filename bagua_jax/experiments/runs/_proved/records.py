@@ -12,11 +12,11 @@ from collections.abc import Callable
 import jax
 import numpy as np
 
-from bagua_jax.experiments._data.feed import Feed
-from bagua_jax.experiments.config import Run
+from bagua_jax.experiments._config import Run
+from bagua_jax.experiments._setup.data.feed import Feed
+from bagua_jax.experiments._step import float64, needs
 from bagua_jax.experiments.runs._proved.losses import Losses, Metric
 from bagua_jax.experiments.runs._theory import Records
-from bagua_jax.experiments.runs._training import float64, needs
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.theory._bounds.proof import Bound
 

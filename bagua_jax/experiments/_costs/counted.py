@@ -1,0 +1,192 @@
+"""Count the costs of a run, before training and for its summary."""
+
+import dataclasses
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from bagua_jax.experiments._config import Run
+from bagua_jax.experiments._costs import (
+    clock_summary,
+    executed,
+    links,
+    origins,
+    recorded,
+    rounds,
+    samples,
+    server,
+)
+from bagua_jax.experiments._setup import building, catalog
+from bagua_jax.experiments._setup import rounds as _rounds
+from bagua_jax.experiments._setup import server as _server
+from bagua_jax.experiments._setup.data.feed import Feed
+from bagua_jax.experiments._step.counting import host_text, wire_facts
+from bagua_jax.experiments._step.federated.roles import Roles, find
+from bagua_jax.experiments._step.needs import model_shapes
+from bagua_jax.experiments._step.sharing import Grid
+from bagua_jax.experiments._step.stepping import Source
+from bagua_jax.experiments._store import series
+from bagua_jax.experiments.tasks import Task
+
+
+@dataclasses.dataclass(frozen=True)
+class Costs:
+    """The costs of a run, counted in its algorithm's program; nothing is trained.
+
+    Attributes:
+        run: the run, with the steps of its ancestors.
+        task: its task.
+    """
+
+    run: Run
+    task: Task
+
+    @functools.cached_property
+    def _cohort(self) -> Run:
+        return _server.of_cohort(self.run)
+
+    @functools.cached_property
+    def _params(self) -> Any:
+        return model_shapes(self.run, self.task)
+
+    def work(self, counts: Sequence[int] | None = None) -> tuple[float | None, ...]:
+        """Count a worker's batch gradients, full gradients and rounds in a mean step.
+
+        ``counts`` are the algorithm's counters in the steps of the mean; by default all
+        steps. An unknown number is ``None``, with a warning.
+        """
+        return links.work_facts(self._cohort, self.task, self._params, counts)
+
+    def trace(self, *, may_share: bool = True) -> links.Trace:
+        """Return the traced step of the algorithm.
+
+        A shared trace has the bytes of any seed, but not its graphs or own periods.
+        """
+        make = links.shared_trace if may_share else links.Trace
+        return make(self._cohort, self.task, self._params)
+
+    def link_parts(self) -> dict[str, Any]:
+        """Return the ``link_parts`` that the run's summary will have."""
+        run = building.endless(self.run)
+        facts = links.link_facts(_server.of_cohort(run), self.task, self._params)
+        if _server.has_server(run):
+            facts = server.links(find(run, self.task), self.task, facts)
+        return facts["link_parts"]
+
+    def warmup_sends_others(self) -> bool:
+        """Return whether a step of the warm-up has another uplink than later ones."""
+        facts = links.link_facts(self._cohort, self.task, self._params)
+        return (
+            facts["warmup_uplink_bytes_per_worker"] != facts["uplink_bytes_per_worker"]
+        )
+
+    def program(self) -> str | None:
+        """Compile the step for host devices; the text has its collectives."""
+        return host_text(self.run, self.task, self._params)
+
+    def of_summary(
+        self,
+        source: Source,
+        lines: series.Records,
+        counts: Sequence[int],
+        text: str | None,
+        roles: Roles | None,
+        grid: Grid,
+    ) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Count what the steps of a finished run have cost.
+
+        Args:
+            source: the batches of the run itself, without its ancestors.
+            lines: its records.
+            counts: the algorithm's counter before each step.
+            text: its :meth:`program`, or the one that has trained.
+            roles: of the state's leaves, if the run has a server.
+            grid: shares a count with the other runs of a sweep.
+
+        Returns:
+            The lengths, such as ``epochs``; and the traffic, with a clock's numbers.
+        """
+        steps = lines[-1]["step"]
+        traffic = self._traffic(source.run, lines, counts, text, roles, grid)
+        batches, wholes, share = self.work(counts[:steps])
+        epochs, by_step = self._work(source, steps, batches, wholes)
+        lengths = {
+            "steps": steps,
+            "epochs": epochs,
+            "rounds": share and round(share * steps, 6),
+        }
+        costs = lengths | traffic
+        talks = None if self.run._is_by_rounds else rounds.of_recorded(costs)
+        if talks is not None:
+            costs["rounds"] = float(talks.sum())
+            costs[origins.KEY] = costs[origins.KEY] | {"rounds": origins.RECORDED}
+        costs = clock_summary.added(source.run, costs) | samples.stored(
+            source.feed, by_step
+        )
+        return {name: costs.pop(name) for name in lengths}, costs
+
+    def _traffic(
+        self,
+        run: Run,
+        lines: series.Records,
+        counts: Sequence[int],
+        text: str | None,
+        roles: Roles | None,
+        grid: Grid,
+    ) -> dict[str, Any]:
+        traced = self._cohort, self.task, self._params
+        sent = wire_facts(text, run.algorithm.arguments, self._params)
+        if sent:  # a resumed run has only the rest of the warm-up
+            earlier = self.run.steps - run.steps
+            sent["warmup_steps"] = max(0, sent["warmup_steps"] - earlier)
+        of_method = recorded.links_in(lines)
+        stated = links.link_facts(*traced, of_method) | {"wire": sent}
+        facts = executed.with_timetable(stated, text, *traced, counts)
+        sent = facts.pop("wire")
+        if roles is None:
+            return {"wire": sent} | recorded.applied(facts, of_method, run)
+        count = functools.partial(server.links, roles, self.task, facts)
+        facts = grid.once(("links", repr(facts)), count)
+        moved = server.state_bytes(roles)
+        facts = recorded.applied(facts, of_method, run, roles.period, moved)
+        return {"wire": sent and server.of_population(run, sent)} | facts
+
+    def _work(
+        self, source: Source, steps: int, batches: float | None, wholes: float | None
+    ) -> tuple[float | None, np.ndarray | None]:
+        """Return the epochs, and the samples of each step."""
+        run = source.run
+        data = source.feed
+        if batches is None or wholes is None:
+            return None, None
+        if not run._is_by_rounds:
+            epochs = batches * data.epochs(steps)
+            epochs += wholes * steps * run.taking / run.workers
+            return epochs, samples.of_steps(source, steps, batches, wholes)
+        passes = np.full(run.workers, float(run.local_epochs or 1))
+        if (batches, wholes) != (1, 0):
+            passes = self._passes(data)
+        if passes is None:
+            return None, None
+        cohorts = [source.cohort(k)[0] for k in range(steps)]
+        used = sum(data.sizes[who] @ passes[who] for who in cohorts)
+        owned = samples.of_clients(data)
+        by_round = np.array([owned[who] @ passes[who] for who in cohorts], float)
+        return float(used / data.sizes.sum()), by_round
+
+    def _passes(self, data: Feed) -> np.ndarray | None:
+        """Count each client's passes over its samples in a round of local epochs."""
+        entry = catalog.entry(self.run.algorithm.name)
+        one, two = (
+            Costs(_rounds.with_steps(self.run, entry, steps), self.task).work()[:2]
+            for steps in (1, 2)
+        )
+        if None in (*one, *two):
+            return None
+        last = np.array(one, float)  # batch gradients and full gradients
+        local = 2 * np.array(two, float) - last
+        steps = data.local_steps(slice(None))
+        batches, wholes = (np.outer(steps - 1, local) + last).T
+        return self.run.local_epochs * batches / steps + wholes

@@ -1,0 +1,64 @@
+"""Count the samples, or the tokens, on which all workers have computed gradients."""
+
+from typing import Any
+
+import numpy as np
+
+from bagua_jax.experiments._costs import origins
+from bagua_jax.experiments._costs.base import SAMPLE_STEPS, SAMPLE_UNIT
+from bagua_jax.experiments._setup.data.feed import Feed
+from bagua_jax.experiments._step.stepping import Source
+
+
+def of_clients(data: Feed) -> np.ndarray:
+    """Return the samples or tokens that each client has, [n]."""
+    if isinstance(data.tokens, np.ndarray):
+        return np.array([data.tokens[own].sum() for own in data.members])
+    return data.sizes * (data.tokens or 1)
+
+
+def of_steps(source: Source, steps: int, batches: float, wholes: float) -> np.ndarray:
+    """Return the samples of each step, [steps].
+
+    Args:
+        source: the run's batches and cohorts.
+        steps: how many it has taken.
+        batches: a worker's gradients on its batch in a mean step.
+        wholes: those on all of its samples.
+    """
+    run = source.run
+    data = source.feed
+    owned = of_clients(data)
+    ends = run._timeline.ends if run._timeline else None
+
+    def in_step(step: int) -> float:
+        who = source.cohort(step)[0] if run.is_sampled else np.arange(run.workers)
+        if ends is not None:  # the others are in the middle of a batch
+            who = who[ends[step]]
+        whole = owned[who].sum()
+        if data.draw is None:
+            batch = whole
+        elif isinstance(data.tokens, np.ndarray):
+            batch = data.tokens[data.indices(step, who)].sum() if len(who) else 0
+        else:
+            batch = len(who) * data.batch_size * (data.tokens or 1)
+        return batches * batch + wholes * whole
+
+    reads_all = wholes or data.draw is None
+    has_other_clients = run.is_sampled and reads_all and np.ptp(owned)
+    has_other_lengths = data.draw and isinstance(data.tokens, np.ndarray)
+    if has_other_clients or has_other_lengths or ends is not None:
+        return np.array([*map(in_step, range(steps))], float)
+    return np.full(steps, in_step(0), float)
+
+
+def stored(data: Feed, by_step: np.ndarray | None) -> dict[str, Any]:
+    """Return the keys of a summary; ``by_step`` is ``None`` if they are unknown."""
+    facts: dict[str, Any] = {"samples": None}
+    if data.tokens is not None:
+        facts[SAMPLE_UNIT] = "tokens"
+    if by_step is not None:
+        facts["samples"] = round(float(by_step.sum()), 6)
+        if len(np.unique(by_step)) > 1:
+            facts[SAMPLE_STEPS] = origins.packed(by_step)
+    return facts

@@ -1,0 +1,1 @@
+"""Digests of the user's code and files, which show what has changed."""

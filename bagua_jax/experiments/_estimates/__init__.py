@@ -1,4 +1,0 @@
-"""What a step would cost, for ``what-if``, ``plan``, ``tune`` and ``wire``.
-
-What a run has cost is in ``runs/_accounting``.
-"""

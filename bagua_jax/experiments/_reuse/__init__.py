@@ -1,0 +1,1 @@
+"""Decide whether a stored run is kept, continued or trained again."""

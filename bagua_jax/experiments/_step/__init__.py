@@ -1,0 +1,1 @@
+"""Build the compiled step of a run, and its evaluation."""

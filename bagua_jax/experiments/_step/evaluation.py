@@ -1,0 +1,208 @@
+"""Evaluate the model of a run, or the models of its workers."""
+
+import functools
+import math
+import operator
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+from optax import MaskedNode
+from optax.contrib import ScheduleFreeState, schedule_free_eval_params
+
+from bagua_jax import processes
+from bagua_jax._internal.workarounds.numpy_constants import enable_x64
+from bagua_jax.experiments._config import Run
+from bagua_jax.experiments._step.devices import to_host
+from bagua_jax.experiments._step.program import Program, TrainState
+from bagua_jax.experiments.config.messages import Diverged, RunError
+from bagua_jax.experiments.tasks import Task, _from_loss
+from bagua_jax.experiments.tasks._chunks import limited
+
+_SMALL_LOSS = 2  # a smaller training loss can double by the noise of its batch
+_QUEUED_BYTES = 2**20  # smaller evaluations start together; waiting would dominate
+
+
+@functools.lru_cache(maxsize=4)
+def compile_judge(task: Task) -> Callable[..., dict]:
+    """Compile a task's ``evaluate``, and keep the order of its metrics."""
+    names: list[str] = []
+
+    @jax.jit
+    def metric_values(params, test, state):
+        found = task.metrics(params, test, state)
+        names[:] = found  # jit would sort the keys of a returned dict
+        return list(found.values())
+
+    def judge(params, test, state=None):
+        return dict(zip(names, metric_values(params, test, state), strict=True))
+
+    return judge
+
+
+def judge_of(run: Run, task: Task, batch_size: int) -> Callable[..., dict]:
+    """Return the task's ``evaluate``, for at most as many samples at once as a step."""
+    at_once = run.taking if run.where == "simulate" and not run._is_by_rounds else 1
+    task = _from_loss.as_evaluated(task)
+    return compile_judge(limited(task, at_once * batch_size // run.accumulate))
+
+
+def judged_params(state: TrainState) -> Any:
+    """Return the parameters to evaluate.
+
+    With a schedule-free optimizer, ``state.params`` is the point at which gradients are
+    computed, and differs from the model to evaluate.
+    """
+    is_free = lambda x: isinstance(x, ScheduleFreeState)  # noqa: E731
+    params = state.params
+    for own in filter(is_free, jax.tree.leaves(state.opt_state, is_leaf=is_free)):
+        params = jax.tree.map(functools.partial(_averaged, own), params, own.z)
+    return params
+
+
+def _averaged(state: ScheduleFreeState, y: jax.Array, z: Any) -> Any:
+    if isinstance(z, MaskedNode):  # another optimizer of a partition has this leaf
+        return y
+    return schedule_free_eval_params(state._replace(z=z), y)
+
+
+def evaluate(
+    program: Program,
+    judge: Callable[..., dict],
+    params: Any,
+    test: Any,
+    state: Any = None,
+) -> dict[str, float]:
+    """Call :func:`measure` for a program's workers, and :func:`require_finite`."""
+    return require_finite(measure(judge, params, test, state, stacked=program.stacked))
+
+
+def measure(
+    judge: Callable[..., dict],
+    params: Any,
+    test: Any,
+    state: Any,
+    *,
+    stacked: bool,
+    each_worker: bool = True,
+    is_rising: bool = False,
+    loss: float = math.inf,
+) -> dict[str, Any]:
+    """Evaluate a model on the test data.
+
+    Args:
+        judge: the task's ``evaluate``, compiled.
+        params: parameters, with a leading worker axis if each worker has its own model.
+        test: test data of the task.
+        state: the model states, with a leading worker axis, if the task has one. The
+            average model is evaluated with their mean.
+        stacked: whether each worker has its own parameters.
+        each_worker: whether to evaluate the workers' own models, too.
+        is_rising: whether the training loss is far above its first. An infinite
+            metric then is an overflow, and otherwise undefined.
+        loss: the training loss. If it is rising and not small, a NaN is an overflow
+            too, unless the task has a metric ``loss`` that would show one.
+
+    Returns:
+        ``eval/<name>`` for each metric of the task. If workers have their own
+        parameters or model states, these are metrics of the average model, and
+        ``eval/<name>_worker_min``, ``_max`` and ``_mean`` are those of the workers' own
+        models, where they are finite. ``consensus/distance_sq`` is the mean squared
+        distance of their own parameters from the average. A metric of a finite model
+        that is undefined, such as a precision of 0/0, is ``None``.
+
+    Raises:
+        RunError: if the task returns no metric.
+    """
+    if not _stays_on_devices():
+        params, state = jax.tree.map(to_host, (params, state))
+
+    def begin(params, state):
+        if _stays_on_devices():  # for small models this takes longer than `judge`
+            params, state = jax.device_put((params, state), jax.local_devices()[0])
+        found = judge(params, test) if state is None else judge(params, test, state)
+        if not found:
+            raise RunError(
+                "the task's evaluate must return at least one number; got none."
+            )
+        return found
+
+    def read(found):
+        return {f"eval/{name}": float(np.asarray(x)) for name, x in found.items()}
+
+    state_mean, _, are_equal = _reduced(state)
+    mean, distance, are_params_equal = (
+        _reduced(params) if stacked else (params, 0, True)
+    )
+    each = [read(begin(mean, state_mean))]
+    metrics: dict[str, float | None] = dict(each[0])
+    has_blown_up = is_rising and loss > _SMALL_LOSS and "eval/loss" not in metrics
+    undefined = [
+        name
+        for name, value in each[0].items()
+        if name != "eval/loss"
+        and not has_blown_up
+        and (math.isnan(value) or (math.isinf(value) and not is_rising))
+    ]
+    leaves = jax.tree.leaves((mean, state_mean))
+    if undefined and all(np.isfinite(x).all() for x in leaves):
+        metrics |= dict.fromkeys(undefined)
+    own = params if stacked else None, state
+    rows = max(map(len, jax.tree.leaves(own)), default=1)
+    if each_worker and (stacked or rows > 1):
+        if not (are_equal and are_params_equal):
+            models = (jax.tree.map(operator.itemgetter(i), own) for i in range(rows))
+            begun = (begin(p if stacked else params, s) for p, s in models)
+            arrays = jax.tree.leaves((params, state, test))
+            if sum(getattr(x, "nbytes", math.inf) for x in arrays) <= _QUEUED_BYTES:
+                begun = [*begun]
+            each = [*map(read, begun)]
+        for name in each[0]:
+            # A worker's precision is 0/0 if its model predicts no positives.
+            values = [x[name] for x in each if math.isfinite(x[name])]
+            if not values:
+                continue
+            metrics[f"{name}_worker_min"] = min(values)
+            metrics[f"{name}_worker_max"] = max(values)
+            metrics[f"{name}_worker_mean"] = sum(values) / len(values)
+    return metrics | {"consensus/distance_sq": distance} if stacked else metrics
+
+
+def require_finite(metrics: dict[str, Any]) -> dict[str, Any]:
+    """Return the metrics; raise ``Diverged`` if one is not finite."""
+    if not all(x is None or math.isfinite(x) for x in metrics.values()):
+        raise Diverged(
+            f"the evaluation gives {metrics}, but all values must be finite."
+        )
+    return metrics
+
+
+def _stays_on_devices() -> bool:
+    """On a CPU NumPy reads the same memory, and compiles nothing."""
+    return processes.count() == 1 and jax.default_backend() != "cpu"
+
+
+def _reduced(tree: Any) -> tuple[Any, float, bool]:
+    """Return the workers' mean, their mean squared distance, and if they are equal."""
+    leaves, structure = jax.tree.flatten(tree)
+    with enable_x64(True), np.errstate(invalid="ignore", over="ignore"):
+        found = [
+            (jax.jit(_of_leaf) if isinstance(x, jax.Array) else _of_leaf)(x)
+            for x in leaves
+        ]
+        distance = float(sum(np.float64(own[1]) for own in found))
+    return (
+        structure.unflatten(own[0] for own in found),
+        distance,
+        all(own[2] for own in found),
+    )
+
+
+def _of_leaf(x: Any) -> tuple[Any, Any, Any]:
+    mean = x.mean(0, dtype=np.float64)
+    return (
+        mean.astype(x.dtype),
+        ((x - mean[None]) ** 2).sum() / len(x),
+        (x == x[:1]).all(),
+    )

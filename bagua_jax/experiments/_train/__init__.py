@@ -1,0 +1,1 @@
+"""The loop that trains a run, with its records, progress and summary."""

@@ -1,0 +1,419 @@
+"""One run in training: its data, records and checkpoints."""
+
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from jax.sharding import Mesh
+
+from bagua_jax import Workers, processes
+from bagua_jax._internal.warning import warn
+from bagua_jax.experiments._config import Run, names
+from bagua_jax.experiments._config.timeline import SECONDS
+from bagua_jax.experiments._jobs import recovery, slurm
+from bagua_jax.experiments._jobs.supervise import beat
+from bagua_jax.experiments._reuse import ancestry
+from bagua_jax.experiments._step import evaluation, reports, stepping
+from bagua_jax.experiments._step.federated import Population
+from bagua_jax.experiments._step.program import Program
+from bagua_jax.experiments._step.sharing import Grid
+from bagua_jax.experiments._step.step import model_state
+from bagua_jax.experiments._store import checkpoint, encodings
+from bagua_jax.experiments._store.folders import METRICS, TIMING, RunFolder
+from bagua_jax.experiments._store.integrity import Mark
+from bagua_jax.experiments._store.trackers import Log, _may_stop, track
+from bagua_jax.experiments._train.summary import SKIP_METRIC, summarize
+from bagua_jax.experiments.config.messages import (
+    ConfigError,
+    Diverged,
+    RunError,
+    describe_exception,
+)
+from bagua_jax.experiments.tasks import Data, Task
+
+_DIVERGED_RATIO = 1e6
+"""A run with ``may_diverge`` ends if its loss exceeds this times max(1, first loss)."""
+_RISING_RATIO = 2
+"""A loss above this times the first one has risen by more than its batches' noise."""
+_MAX_SKIPS = 10
+"""Consecutive skipped steps after which the run fails."""
+
+
+class _InvalidBytes(RunError):
+    """A method has recorded bytes that no message can have."""
+
+
+class Member:
+    """One of the runs that a program trains, with the files that it writes.
+
+    Args:
+        run: the run.
+        data: data of the task.
+        folder: folder of the run.
+        grid: the runs of a sweep with which it shares its program.
+
+    Attributes:
+        end: ``None`` during training; afterwards the run's summary with its
+            :attr:`marks`, or the error that ended the run. Only the first process has
+            the summary.
+        population: the clients, if the run has a server.
+        saved_step: the step of the newest checkpoint.
+        seconds: the time of steps, evaluation and saving in this process.
+    """
+
+    def __init__(
+        self, run: Run, data: Data, folder: RunFolder, grid: Grid | None = None
+    ):
+        self.grid = grid or Grid()
+        self.run, self.folder, self.data = run, folder, data
+        self.population: Population | None = None
+        self.saved_step = 0
+        self.seconds = {"steps": 0.0, "evaluation": 0.0, "saving": 0.0}
+        self._ancestor, self.before = ancestry.begin(run)
+        self.end: tuple[dict[str, Any], dict[str, Mark]] | RunError | None = None
+        self._marks: dict[str, Mark] = {}
+        self._undefined: set[str] = set()
+        self._tracker_error: Exception | None = None
+        self._source: stepping.Source | None = None
+        if processes.is_first():
+            encodings.record(run, data)
+
+    @property
+    def _checkpoint_folder(self) -> Path:
+        return self.folder.path / "checkpoints"
+
+    def source(self, task: Task) -> stepping.Source:
+        """Return the batches of the run, after those of its ancestors."""
+        if self._source is None:
+            self._source = stepping.source_of(self.run, task, self.data, *self.before)
+        return self._source
+
+    def restore(self, task: Task, state: Any) -> tuple[int, Any]:
+        """Return the step and state of the newest checkpoint or in-memory copy."""
+        self._task, clients = task, self.population
+        if clients:
+            clients.begin(state)
+        start, state, self._marks = checkpoint.restore(
+            self._checkpoint_folder,
+            state,
+            self.run.identity,
+            trouble=self.folder.differ_from,
+            say=self.folder.say,
+            run=self.run.key,
+            convert=clients and self._with_clients,
+            migration=self._migration,
+        )
+        self.saved_step = start
+        if copies := recovery.current():
+            found = copies.restore(self.folder, start, state, self._marks)
+            start, state, self._marks = found
+        if (ancestor := self._ancestor) and not start:
+            state = ancestry.convert(
+                ancestor, self.run, task, state, self.before, clients
+            )
+            self.folder.say(
+                f"starts from step {ancestor.step} of {ancestor.folder}, which was "
+                f"trained on {ancestor.run.workers} workers"
+            )
+            samples = len(self.data.labels)
+            ancestry.tell_of_repeats(self.run, ancestor.run, self.before, samples)
+        self._ancestor = None  # frees its arrays
+        return start, state
+
+    def _with_clients(self, arrays: checkpoint.Arrays, step: int, like: Any) -> Any:
+        assert self.population is not None
+        place = self._checkpoint_folder / str(step)
+        return self.population.from_checkpoint(arrays, step, like, place)
+
+    def _migration(self, step: int) -> Callable[..., checkpoint.Arrays] | None:
+        return ancestry.to_todays_units(self.run, step, self.before.steps)
+
+    def open(self, files: contextlib.ExitStack) -> None:
+        """Open the metrics and timing files, to append from the checkpoint's step."""
+        self._journals = files.enter_context(self.folder.journals(self._marks))
+        before = self._journals[METRICS].reread() if processes.is_first() else []
+        self._log_to_trackers = files.enter_context(self._tracking(before))
+        losses = (line["train/loss"] for line in before if "train/loss" in line)
+        self._first_loss = processes.from_first(lambda: next(losses, None))
+
+    @contextlib.contextmanager
+    def _tracking(self, before: list[dict[str, Any]]) -> Iterator[Log]:
+        """Open the trackers, and show them the error in ``end`` as an exception."""
+        try:
+            with track(self.run, before) as log:
+                yield log
+                if isinstance(self.end, RunError):
+                    raise self.end
+        except RunError as error:
+            if error is not self.end:
+                raise
+
+    def write(
+        self, records: list[dict[str, Any]], stretch: Mapping[str, Any] | None = None
+    ) -> None:
+        """Write the metrics of a group of steps, and how long the steps took."""
+        if timeline := self.run._timeline:
+            for record in records:
+                record[SECONDS] = float(timeline.seconds[record["step"]])
+        if processes.is_first():
+            self._journals[METRICS].append(records)
+            if stretch:
+                self._journals[TIMING].append([stretch])
+            try:
+                self._log_to_trackers(records)
+            except (ConfigError, ModuleNotFoundError):
+                raise
+            except Exception as error:  # the loop saves first
+                self._tracker_error = error
+
+    def end_if_a_tracker_asks(self) -> None:
+        """End the run in all processes, if a tracker has raised an error to stop it."""
+        if not _may_stop(self.run):
+            return
+        error = self._tracker_error
+        if cause := processes.from_first(lambda: error and describe_exception(error)):
+            self.end = RunError(
+                f"{cause}. The tracker has stopped the run, and its last step is "
+                "saved. An OSError would have let it continue."
+            )
+            self.end.__cause__ = error
+
+    def model(self, program: Program, state: Any) -> tuple[Any, Any]:
+        """Return the parameters and the workers' model states to evaluate."""
+        if self.population is None:
+            return evaluation.judged_params(state), model_state(state)
+        params, model = self.population.model(state)  # the server is the only worker
+        if not program.stacked:
+            params = evaluation.judged_params(state.cohort)
+        return params, model
+
+    def evaluate(
+        self,
+        program: Program,
+        judge: Callable[..., dict],
+        params: Any,
+        state: Any,
+        loss: float = 0.0,
+    ) -> dict[str, float | None]:
+        """Test what :meth:`model` returns; raise ``Diverged`` if that is not finite.
+
+        ``loss`` is the latest training loss.
+        """
+        is_rising = loss > _RISING_RATIO * abs(self._first_loss or 0)
+        # A server has the only model.
+        each_worker = self.run.eval_workers and self.population is None
+        options = {"stacked": program.stacked, "each_worker": each_worker}
+        with self._timed("evaluation"):
+            found = evaluation.measure(
+                judge,
+                params,
+                self.data.test,
+                state,
+                is_rising=is_rising,
+                loss=loss,
+                **options,
+            )
+        evaluation.require_finite(found)
+        for name, value in found.items():
+            if value is None and name not in self._undefined:
+                self._undefined.add(name)
+                warn(
+                    f"{self.run.label}: {name} is undefined in an evaluation, as 0/0 "
+                    "is. The model is finite, so the run goes on without that value."
+                )
+        return found
+
+    @contextlib.contextmanager
+    def _timed(self, phase: str) -> Iterator[None]:
+        begun = time.perf_counter()
+        yield
+        self.seconds[phase] += time.perf_counter() - begun
+
+    def digest(
+        self,
+        program: Program,
+        judge: Callable[..., dict],
+        step: int,
+        table: np.ndarray,
+        model: Any,
+        stretch: Mapping[str, Any],
+        state: Any = None,
+    ) -> dict[str, Any]:
+        """Record the results of a group of steps, and end the run if it has diverged.
+
+        Args:
+            program: the program that took the steps.
+            judge: the task's ``evaluate``, compiled.
+            step: the last step of the group.
+            table: the reports of each worker, [steps, workers, numbers].
+            model: parameters to evaluate, or ``None``.
+            stretch: the number of steps in the group, and the seconds they took.
+            state: the workers' model states, if the task has one.
+
+        Returns:
+            The last record, or an empty dict if the run has ended.
+        """
+        records, end = [], None
+        numbers = reports.unpack(table, self.source(self._task).needs.records)
+        losses = numbers[reports.LOSS]
+        links = [name for name in reports.LINKS if name in numbers]
+        self.seconds["steps"] += stretch["seconds"]
+        try:
+            # Rows are contiguous, so that a mean does not depend on the group's length.
+            with np.errstate(invalid="ignore", over="ignore"):
+                means = np.ascontiguousarray(losses, np.float64).mean(1).tolist()
+            further = reports.further_means(numbers)
+            are_skipped = numbers[reports.SKIPS][:, 0].tolist()
+            for i, taken in enumerate(range(step + 1 - len(table), step + 1)):
+                if are_skipped[i]:
+                    of_step = {name: x[i] for name, x in numbers.items()}
+                    records.append(self._skipped(program.workers, taken, of_step))
+                    records[-1] |= reports.bytes_of_skipped(of_step)
+                else:
+                    self._require_bounded(program.workers, taken, losses[i], means[i])
+                    for name in links:
+                        sizes = numbers[name][i]
+                        self._require_bytes(program.workers, taken, name, sizes)
+                    records.append({"step": taken, "train/loss": means[i]})
+                    records[-1] |= further[i]
+                if self._first_loss is None:
+                    self._first_loss = records[-1].get("train/loss")
+            if model is not None:
+                beat("evaluating", self.run.label, step)
+                records[-1] |= self.evaluate(program, judge, model, state, means[-1])
+        except (Diverged, _InvalidBytes) as error:
+            end = error
+        self.write(records, {"step": step, **stretch})
+        if end is None:
+            return records[-1]
+        self.end = end
+        if self.run.algorithm.may_diverge and isinstance(end, Diverged):
+            self.folder.say(f"diverged: {end}")
+            self.finish(program, diverged=True)
+        return {}
+
+    def _skipped(
+        self, workers: Workers, step: int, numbers: Mapping[str, np.ndarray]
+    ) -> dict:
+        """Report a skipped step, and return its metrics; it may have no loss."""
+        losses = numbers[reports.LOSS]
+        is_ok = numbers[reports.IS_FINITE]
+        skips = numbers[reports.SKIPS]
+        cause = "the update is not finite, though every gradient is"
+        if not is_ok.all():
+            cause = f"not finite on {self._name(workers, step, is_ok == 0)}"
+        self.folder.say(f"step {step} is skipped: {cause}")
+        if skips[0] > _MAX_SKIPS:
+            raise Diverged(f"{int(skips[0])} steps in a row were skipped.")
+        record: dict[str, Any] = {"step": step, SKIP_METRIC: int((is_ok == 0).sum())}
+        if (finite := np.isfinite(losses)).any():
+            record["train/loss"] = float(np.mean(losses[finite], dtype=np.float64))
+        return record
+
+    def _require_bounded(
+        self, workers: Workers, step: int, losses: np.ndarray, loss: float
+    ) -> None:
+        """Raise ``Diverged`` if the mean loss of a step is too large or not finite."""
+        limit = math.inf
+        if self.run.algorithm.may_diverge and self._first_loss is not None:
+            limit = _DIVERGED_RATIO * max(1, self._first_loss)
+        if math.isfinite(loss) and loss <= limit:
+            return
+        bad = ~np.isfinite(losses)
+        first = f", first on {self._name(workers, step, bad)}" if bad.any() else ""
+        raise Diverged(
+            f"the training loss is {loss:.6g} on step {step}{first}. "
+            f"{_divergence_advice(self.run)}"
+        )
+
+    def _require_bytes(
+        self, workers: Workers, step: int, name: str, sizes: np.ndarray
+    ) -> None:
+        """Refuse the sizes [workers] that ``client.record`` has marked as infinite."""
+        if np.isinf(sizes).any():
+            first = np.arange(len(sizes)) == np.isinf(sizes).argmax()
+            raise _InvalidBytes(
+                f"client.record: {name.removeprefix(reports.OF_METHOD)} must be finite "
+                f"and at least 0, but it is negative, infinite or NaN in "
+                f"{self.run._unit} {step} on {self._name(workers, step, first)}. "
+                "Record 0 for a message that is not sent. To see the value, record it "
+                "under another name."
+            )
+
+    def _name(self, workers: Workers, step: int, which: np.ndarray) -> str:
+        """Name some of the workers that took a step."""
+        who = self.source(self._task).turn(step - 1).who
+        if who is not None:
+            return ", ".join(f"worker {i}" for i in who[which])
+        return name_workers(workers, which)
+
+    @property
+    def marks(self) -> dict[str, Mark]:
+        """The number of records so far and their last checksum, by file name."""
+        return {name: journal.mark for name, journal in self._journals.items()}
+
+    def save(self, step: int, state: Any) -> None:
+        """Write a checkpoint."""
+        beat("saving", self.run.label, step)
+        with self._timed("saving"):
+            for journal in self._journals.values():  # a checkpoint names their records
+                journal.save()
+            checkpoint.save(
+                self._checkpoint_folder,
+                step,
+                self.population.to_checkpoint(state, step)
+                if self.population
+                else state,
+                self.run.identity,
+                self.marks,
+                keep=self.run.keep_checkpoints,
+                run=self.run.key,
+            )
+        self.saved_step = step
+        if processes.is_first():
+            slurm.note_progress()
+
+    def finish(self, program: Program, *, diverged: bool) -> None:
+        """End the run, and store its summary in ``end``."""
+        for journal in self._journals.values():
+            journal.save()
+        self.folder.say(", ".join(f"{k} {x:,.1f} s" for k, x in self.seconds.items()))
+        self.end = summarize(
+            self.run,
+            self.before,
+            self._task,
+            program,
+            self.source(self._task),
+            self.population,
+            self._journals,
+            self.grid,
+            diverged=diverged,
+        )
+
+
+def _divergence_advice(run: Run) -> str:
+    """Suggest a fix for a loss that is not finite."""
+    general = "Lower the learning rate, or compress less."
+    if names.is_own(run.algorithm.name):
+        return (
+            "To see the line that first computes a NaN, set JAX's option "
+            f"jax_debug_nans (JAX_DEBUG_NANS=1). If the numbers only grow: {general}"
+        )
+    return general
+
+
+def name_workers(workers: Workers, which: np.ndarray) -> str:
+    """Name workers, with process and host if there are several processes."""
+    numbers = np.arange(workers.num_workers)[which]
+    if processes.count() == 1 or not isinstance(workers.mesh, Mesh):
+        return ", ".join(f"worker {i}" for i in numbers)
+    hosts, devices = processes.hosts(), workers.mesh.devices.flat
+    at = [devices[int(i) // workers.per_device].process_index for i in numbers]
+    return ", ".join(
+        f"worker {i} (process {p}, host {hosts[p]})"
+        for i, p in zip(numbers, at, strict=True)
+    )

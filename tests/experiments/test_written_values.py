@@ -10,6 +10,7 @@ import yaml
 from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import cli
 from bagua_jax.experiments._setup import catalog, optimizers, sweep
+from bagua_jax.experiments.config.messages import ConfigError
 
 pytestmark = pytest.mark.quick
 
@@ -32,22 +33,30 @@ def test_an_outer_schedule_spans_the_rounds():
     np.testing.assert_allclose(outer_rates(40, "cosine(1)", local_steps=8), right, 1e-5)
 
 
-def test_an_outer_warm_up_longer_than_the_rounds_runs_as_in_0_6():
+def test_an_outer_warm_up_longer_than_the_rounds_is_cut_short():
     with pytest.warns(UserWarning, match="ends after 5 of its 10 updates of warm-up"):
         found = outer_rates(40, "cosine(1, warmup_steps=10)", local_steps=8)
     right = [*map(optimizers.cosine(1, warmup_steps=10, steps=40), range(5))]
     np.testing.assert_allclose(found, right, 1e-5)
 
 
-def test_an_outer_schedule_without_a_known_period_warns(tmp_path, monkeypatch):
+def test_an_outer_schedule_needs_the_length_of_a_round(tmp_path, monkeypatch):
     (tmp_path / "own_period.py").write_text(
-        "from bagua_jax.entries import Entry\n"
-        "def make(period=4, outer_optimizer=None, *, axis_name): ...\n"
-        "entry = Entry(make, 'weight', 'local steps')\n"
+        "from bagua_jax.entries import algorithm\n"
+        "@algorithm('weight', 'local steps')\n"
+        "def unstated(period=8, outer_optimizer=None, *, axis_name): ...\n"
+        "@algorithm('weight', 'local steps', round_steps='period')\n"
+        "def stated(period=8, outer_optimizer=None, *, axis_name): ...\n"
+        "@algorithm('weight', 'local steps', round_steps=lambda arguments: 1)\n"
+        "def always(outer_optimizer=None, *, axis_name): ...\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    with pytest.warns(UserWarning, match="spans 40 updates.*no argument local_steps"):
-        outer_rates(40, "cosine(1)", name="own_period:entry")
+    with pytest.raises(ConfigError, match='round_steps="period"'):
+        outer_rates(40, "cosine(1)", name="own_period:unstated")
+    for name, rounds in ("stated", 5), ("always", 40):
+        found = outer_rates(40, "cosine(1)", name=f"own_period:{name}")
+        right = [*map(optax.cosine_decay_schedule(1.0, rounds), range(5))]
+        np.testing.assert_allclose(found, right, 1e-5)
 
 
 def test_a_flag_that_repeats_a_value_of_another_optimizer_stays(lab):

@@ -206,12 +206,12 @@ def _updates(run: Run, argument: str, rate: Any, where: str) -> int:
     if updates is None and round_steps(run) is None:
         if not spans_run:
             return run.steps
-        warn(
-            f"{where}: the schedule spans {run.steps:,} updates, because "
-            f"{run.algorithm.name} has no argument local_steps. If it updates once in "
-            "a round, name its period with @algorithm(..., round_steps=...)."
+        raise ConfigError(
+            f"{where}: the schedule spans the run's rounds, but {run.algorithm.name} "
+            "does not state their length. Name the argument that holds it, as in "
+            '@algorithm(..., round_steps="period"). If it updates in every step, write '
+            "round_steps=lambda arguments: 1."
         )
-        return run.steps
     if updates is None:
         updates = (run.steps - (given.get("warmup_steps") or 0)) // period(run)
     updates = max(1, updates)

@@ -275,23 +275,6 @@ def _local_paths(like: Any, field: str, paths: set[str]) -> Iterator[list[str]]:
             yield [path for path in paths if path.startswith(start)]
 
 
-def _for_each_worker(
-    arrays: Mapping[str, Any], likes: Mapping[str, Any], like: Any
-) -> dict[str, Any]:
-    """Repeat the leaves that ``local_training`` of version 0.4 stored only once.
-
-    These are frozen master weights, so the state has parameters of the same shape.
-    """
-    arrays = dict(arrays)
-    for own in _local_paths(like, "each", likes.keys() & arrays):
-        stored = {np.shape(arrays[path]) for path in own}
-        for path in own:
-            x, shape = arrays[path], likes[path].shape
-            if shape in stored and shape and np.shape(x) == shape[1:]:
-                arrays[path] = x[None].repeat(shape[0], 0)
-    return arrays
-
-
 def _with_stored_rows(
     likes: Mapping[str, Any], arrays: Mapping[str, Any], like: Any
 ) -> dict[str, Any]:
@@ -381,7 +364,8 @@ def _restore_tree(
         elif not (np.shape(x) or _is_key(x)):
             arrays[path] = _narrowed(arrays[path], likes[path])
     arrays = shuffled_blocks.reordered(arrays, like)
-    arrays = _for_each_worker(arrays, likes, like)
+    for own in _local_paths(like, "each", likes.keys() & arrays):
+        arrays = states.for_each_worker(arrays, {path: likes[path] for path in own})
     likes = _with_stored_rows(likes, arrays, like)
     _require_same_types(caller, arrays, likes)
     arrays = {path: _cast_like(x, likes.get(path)) for path, x in arrays.items()}

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 Fields = dict[str, Any]
@@ -74,6 +75,24 @@ def with_known_weights(arrays: Mapping[str, Any]) -> dict[str, Any]:
             filled = weight + (weight < 0) * (steps - weight)
             known[f"{start}weight{end}"] = filled.astype(weight.dtype)
     return known
+
+
+def for_each_worker(arrays: Mapping[str, Any], likes: Mapping[str, Any]) -> Fields:
+    """Repeat the leaves that ``local_training`` of version 0.4 stored only once.
+
+    These are frozen master weights, so the state has parameters of the same shape.
+
+    Args:
+        arrays: all stored arrays, by path.
+        likes: today's shapes of the leaves that each worker of one state has.
+    """
+    repeated = dict(arrays)
+    stored = {np.shape(arrays[path]) for path in likes}
+    for path, like in likes.items():
+        x, shape = arrays[path], like.shape
+        if shape in stored and shape and np.shape(x) == shape[1:]:
+            repeated[path] = x[None].repeat(shape[0], 0)
+    return repeated
 
 
 def _zeros(like: Any, *fields: str) -> Fields:

@@ -28,7 +28,7 @@ import numpy as np
 
 from bagua_jax import processes
 from bagua_jax._internal.old_versions import formats
-from bagua_jax._internal.old_versions.runs import checkpoints
+from bagua_jax._internal.old_versions.runs import checkpoints, orbax_files
 from bagua_jax._internal.system import durable, nfs
 from bagua_jax.experiments._config import key_of
 from bagua_jax.experiments._store.integrity import (
@@ -89,7 +89,6 @@ def _state_from_arrays(arrays: Mapping[str, Any], like: Any, where: Path) -> Any
 
 _SEAL = "seal.json"  # written last: it marks a complete checkpoint
 _ARRAYS_FOLDER = "default"
-_OLD_COMMIT_MARKER = "commit_success.txt"  # from earlier versions; not hashed
 
 
 def save(
@@ -359,7 +358,7 @@ def _verify_seal(
         return None, ""
     for name, sealed in sorted(seal.value["files"].items()):
         path = place / name
-        if path.name == _OLD_COMMIT_MARKER:
+        if path.name == orbax_files.COMMIT_MARKER:
             continue
         if not path.is_file():
             return None, f"{path} is missing"

@@ -149,8 +149,8 @@ class _Kept:
         self.cells = {name: jax.new_ref(x) for name, x in self._make().items()}
         # A slash would start a group in an HDF5 file.
         self._names = {name.replace("/", "."): name for name in self.cells}
-        # The loss scale in whose units the state is: that of its first step, or of the
-        # first step after a file of 0.4 was loaded. It is 0 until then.
+        # The loss scale in whose units the state is. It is 0 until a step or a file
+        # sets it.
         self._place = lambda x: jnp.float32(x)
         if isinstance(workers.mesh, jax.sharding.Mesh):
             whole = jax.NamedSharding(workers.mesh, jax.P())

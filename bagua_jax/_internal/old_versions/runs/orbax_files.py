@@ -11,6 +11,9 @@ from bagua_jax._internal.system import extras
 Stored = tuple[tuple[int, ...], np.dtype, Callable[[Any], np.ndarray]]
 """The shape and the dtype of an array, and a function that reads a part of it."""
 
+COMMIT_MARKER = "commit_success.txt"
+"""A seal lists this file, but its hash is not checked."""
+
 
 def find(folder: Path) -> dict[str, Stored] | None:
     """List the arrays of a folder by name; ``None`` if orbax has not written it.

@@ -170,11 +170,11 @@ def write_commands(app: object) -> None:
     import io
 
     from bagua_jax.experiments import cli
-    from bagua_jax.experiments._cli.lifecycle import usage
+    from bagua_jax.experiments._cli.lifecycle import help_text
 
     os.environ["COLUMNS"] = "80"
     parts = ["# Commands", "`bagua-jax COMMAND --help` prints the same."]
-    parts.append(f"```text\n{usage.OVERVIEW}\n```")
+    parts.append(f"```text\n{help_text.OVERVIEW}\n```")
     for name in cli.COMMANDS:
         said = io.StringIO()
         with contextlib.redirect_stdout(said):

@@ -9,14 +9,14 @@ from bagua_jax._internal.system import opened as _opened
 
 if TYPE_CHECKING:
     from bagua_jax.experiments._cli.python_calls.compare_call import compare as compare
-    from bagua_jax.experiments._cli.python_calls.from_python import run as run
+    from bagua_jax.experiments._cli.python_calls.run_call import run as run
     from bagua_jax.experiments.runs.finished import frame as frame
     from bagua_jax.experiments.runs.finished import load as load
 
 __all__ = ["compare", "frame", "load", "run"]
 _CALLS = {
     "compare": "_cli.python_calls.compare_call",
-    "run": "_cli.python_calls.from_python",
+    "run": "_cli.python_calls.run_call",
 }
 
 _sys.addaudithook(_opened.note)  # a script reads its settings before it calls `run`

@@ -9,7 +9,7 @@ import sys
 
 import bagua_jax
 from bagua_jax._internal.system import extras
-from bagua_jax.experiments._cli.lifecycle import ending
+from bagua_jax.experiments._cli.lifecycle import fast_exit
 from bagua_jax.experiments._cli.shared import terminal
 
 __all__ = ["main"]
@@ -27,7 +27,7 @@ def main() -> int:
     # Run the garbage collector less often, because imports and tracing create many
     # long-lived objects.
     gc.set_threshold(50_000)
-    atexit.register(ending.skip_collection)  # it runs after all that are added later
+    atexit.register(fast_exit.skip_collection)  # it runs after all that are added later
     terminal.stop_at_once()
     terminal.degrade(sys.stdout, sys.stderr)
     try:

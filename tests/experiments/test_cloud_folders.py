@@ -14,7 +14,7 @@ from bagua_jax import Workers, experiments, saving
 from bagua_jax._internal.system import busy_files, local_folders
 from bagua_jax.asynchrony import stores
 from bagua_jax.experiments import cli
-from bagua_jax.experiments._cli.python_calls import objects
+from bagua_jax.experiments._cli.python_calls import config_values
 from bagua_jax.experiments._store import checkpoint, integrity
 from bagua_jax.experiments.config.messages import ConfigError
 
@@ -123,4 +123,4 @@ def test_the_containers_of_hydra_and_ml_collections_are_read(monkeypatch):
     monkeypatch.setitem(sys.modules, "ml_collections", module)
     config = UserDict(algorithms=UserList(["qadam", ConfigDict()]))
     expected = {"algorithms": ["qadam", {"name": "bytegrad"}]}
-    assert objects.Writer().write(config) == expected
+    assert config_values.Writer().write(config) == expected

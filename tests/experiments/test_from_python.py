@@ -13,7 +13,7 @@ import pytest
 from bagua_jax import compressors, entries, experiments, primitives, topologies
 from bagua_jax.algorithms import Memory, bytegrad, gradients
 from bagua_jax.experiments import cli, tasks
-from bagua_jax.experiments._cli.python_calls import from_python
+from bagua_jax.experiments._cli.python_calls import run_call
 from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments._step import counting
 from bagua_jax.experiments.config.messages import ConfigError, Diverged, RunError
@@ -32,7 +32,7 @@ def in_a_folder(lab, plain, monkeypatch):
 
 
 def config_of(source, **fields):
-    return from_python._command_of(source, fields, True, 10).experiment
+    return run_call._command_of(source, fields, True, 10).experiment
 
 
 def scaled_by(factor):

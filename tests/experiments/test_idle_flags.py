@@ -5,7 +5,7 @@ import pytest
 from bagua_jax.elastic import _supervisor
 from bagua_jax.experiments import cli
 from bagua_jax.experiments._cli import asynchronous
-from bagua_jax.experiments._cli.lifecycle import idle_flags
+from bagua_jax.experiments._cli.lifecycle import unused_flags
 
 JOIN = "launch --elastic 2:4 -n 2 --join 127.0.0.1:9"
 LINES = {  # a command line: the flags in it that have no effect
@@ -39,7 +39,7 @@ LINES = {  # a command line: the flags in it that have no effect
 
 @pytest.mark.parametrize("line", LINES)
 def test_flags_without_an_effect_are_named(line):
-    found = idle_flags.describe(line.split(), cli.parse(line.split()))
+    found = unused_flags.describe(line.split(), cli.parse(line.split()))
     assert [sentence.split()[0] for sentence in found] == LINES[line].split()
 
 

@@ -10,7 +10,7 @@ from bagua_jax.experiments._cli.shared import base
 from bagua_jax.experiments.config.messages import ConfigError
 
 if TYPE_CHECKING:
-    from bagua_jax.experiments._cli.comparisons.comparing import Comparison
+    from bagua_jax.experiments._cli.comparisons.compare_answer import Comparison
     from bagua_jax.experiments.runs.finished import Finished
 
 
@@ -42,9 +42,9 @@ def execute(
     The figure goes into the folder, unless the command names its file.
     """
     from bagua_jax.experiments._cli.comparisons import (
+        compare_answer,
         compare_axes,
         compare_question,
-        comparing,
     )
     from bagua_jax.experiments._reports.settings import selection
 
@@ -58,7 +58,7 @@ def execute(
     for task, runs in tasks.items():
         table = compare_question.ask(command, runs, selected.firsts)
         comparisons.append(
-            comparing.Comparison(table, task, command.layout, command.width)
+            compare_answer.Comparison(table, task, command.layout, command.width)
         )
     if command.layout.legend:
         names = (name for comparison in comparisons for name in comparison.names)

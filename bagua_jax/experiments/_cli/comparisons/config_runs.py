@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments._cli import sweep
-from bagua_jax.experiments._cli.shared import base, fields
+from bagua_jax.experiments._cli.shared import base, config_flags
 from bagua_jax.experiments._cli.sweeps import sweep_runs
 from bagua_jax.experiments._config import ExperimentConfig, Run, names
 from bagua_jax.experiments._reports.results import earlier
@@ -159,7 +159,7 @@ def _swept(source: str, config: ExperimentConfig) -> tuple[int, list[Run]]:
     ``--draws`` is no field of the config, and further draws follow the default ones.
     So the result has as many more as the current runs of the folder need.
     """
-    command = sweep.SweepCommand(source, fields.defaults("sweep", config, set()))
+    command = sweep.SweepCommand(source, config_flags.defaults("sweep", config, set()))
     latest = earlier.of_latest_sweeps(Path(config.output) / config.experiment)
     current = {*map(_without_label, latest)}
 

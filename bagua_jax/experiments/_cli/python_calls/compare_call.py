@@ -17,8 +17,8 @@ from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._cli import compare as compare_command
 from bagua_jax.experiments._cli.compare import CompareCommand
 from bagua_jax.experiments._cli.comparisons import config_runs, outdated_runs
-from bagua_jax.experiments._cli.lifecycle import idle_flags, process
-from bagua_jax.experiments._cli.python_calls.compared import Compared
+from bagua_jax.experiments._cli.lifecycle import process_state, unused_flags
+from bagua_jax.experiments._cli.python_calls.compare_result import Compared
 from bagua_jax.experiments._config import check_value, keywords
 from bagua_jax.experiments._reports.drawing.layout import Layout
 from bagua_jax.experiments._reports.results import earlier
@@ -98,11 +98,11 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> Compared:
             f"{[type(x).__name__ for x in sources[:3]]}. Pass the result of "
             "experiments.run; join two with +."
         )
-    with process.borrowed(warnings.showwarning):
+    with process_state.borrowed(warnings.showwarning):
         try:
             command = _command_of(paths, options)
             flags = [f"--{name}" for name, x in options.items() if x is not None]
-            for sentence in idle_flags.describe(["compare", *flags], command):
+            for sentence in unused_flags.describe(["compare", *flags], command):
                 warn(f"experiments.compare: {sentence}")
             chosen = {x.folder for x in found if not isinstance(runs, Loaded)}
             may_import = command.layout.theory

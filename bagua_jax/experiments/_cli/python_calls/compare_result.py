@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from bagua_jax.experiments._cli.comparisons.comparing import Comparison
+from bagua_jax.experiments._cli.comparisons.compare_answer import Comparison
 from bagua_jax.experiments._config import names
 from bagua_jax.experiments._reports.drawing import aligned
 from bagua_jax.experiments._reports.results import baselines

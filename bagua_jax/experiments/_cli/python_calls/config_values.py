@@ -25,7 +25,7 @@ from bagua_jax.algorithms import REGISTRY as ALGORITHMS
 from bagua_jax.algorithms import Memory
 from bagua_jax.entries import Entry
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments._cli.python_calls import usual_names
+from bagua_jax.experiments._cli.python_calls import library_calls
 from bagua_jax.experiments._config import AlgorithmConfig, OptimizerConfig
 from bagua_jax.experiments._config.methods import algorithm_to_dict, optimizer_to_dict
 from bagua_jax.experiments._config.strict_yaml import with_arguments
@@ -106,7 +106,7 @@ class Writer:
             name = f"{stem}_{number}"
         module = sys.modules.setdefault(_NAMELESS, types.ModuleType(_NAMELESS))
         setattr(module, name, thing)
-        if self._uses_texts and (text := usual_names.of(thing)):
+        if self._uses_texts and (text := library_calls.of(thing)):
             self.as_texts[f"{_NAMELESS}:{name}"] = thing
             return text
         return f"{_NAMELESS}:{name}"

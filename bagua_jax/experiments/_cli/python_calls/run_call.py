@@ -14,11 +14,15 @@ from bagua_jax._internal.workarounds.numpy_constants import set_x64
 from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments._cli import run as run_command
 from bagua_jax.experiments._cli import sweep as sweep_command
-from bagua_jax.experiments._cli.lifecycle import idle_flags, process
-from bagua_jax.experiments._cli.python_calls import objects, problem_fields, usual_names
+from bagua_jax.experiments._cli.lifecycle import process_state, unused_flags
+from bagua_jax.experiments._cli.python_calls import (
+    config_values,
+    library_calls,
+    problem_fields,
+)
 from bagua_jax.experiments._cli.run import RunCommand
 from bagua_jax.experiments._cli.shared import base, task_flags
-from bagua_jax.experiments._cli.shared.fields import (
+from bagua_jax.experiments._cli.shared.config_flags import (
     completed,
     defaults,
     further_mistakes,
@@ -90,10 +94,10 @@ def run(
         runs = experiments.run("digits", steps=200, algorithms=["bytegrad", my_method])
         params = runs[0].model()
     """
-    with process.borrowed(warnings.showwarning), process.keeping_settings():
-        writer = objects.Writer(uses_texts=True)
+    with process_state.borrowed(warnings.showwarning), process_state.keeping_settings():
+        writer = config_values.Writer(uses_texts=True)
         command = _command_of(config, fields, figures, draws, writer)
-        if not usual_names.can_replace(
+        if not library_calls.can_replace(
             writer.as_texts, command.experiment, reuse=reuse
         ):
             command = _command_of(config, fields, figures, draws)
@@ -122,12 +126,12 @@ def _command_of(
     keywords: Mapping[str, object],
     figures: bool,
     draws: int,
-    writer: objects.Writer | None = None,
+    writer: config_values.Writer | None = None,
 ) -> RunCommand | SweepCommand:
     """Return the command whose flags are the keywords."""
     _refuse_other_flags(keywords)
     source = problem_fields.applied(source, keywords)
-    writer = writer or objects.Writer()
+    writer = writer or config_values.Writer()
     fields = writer.write(keywords)
     if not isinstance(source, ExperimentConfig):
         source = writer.write(source)
@@ -158,7 +162,7 @@ def _command_of(
         config = dataclasses.replace(config, sweep={**config.sweep, **grid})
         command = SweepCommand(file, config, before.algorithms, draws=draws)
     flags = [f"--{path}" for path in sorted(fields)]
-    for sentence in idle_flags.describe([name, *flags], command):
+    for sentence in unused_flags.describe([name, *flags], command):
         warn(f"experiments.run: {sentence.removeprefix('--')}")
     for path in sorted(paths & grid.keys() - {"algorithms"}):
         warn(f"experiments.run: {path} has no effect next to the same field in sweep.")

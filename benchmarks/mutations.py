@@ -342,7 +342,7 @@ MUTATIONS = {
     ),
     "unknown arguments are dropped": Mutation(
         "a misspelled argument of a config is ignored",
-        "bagua_jax/experiments/_setup/resolving.py",
+        "bagua_jax/experiments/_setup/algorithm_arguments.py",
         "misspelled = [name for name in given if name not in known]",
         "misspelled = []",
         "tests/experiments/test_config.py",

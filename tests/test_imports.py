@@ -322,7 +322,7 @@ INTERNALS = {
         "experimental._operations",
         "experimental.programs",
         "experiments._step.federated.adapter",
-        "experiments._step.federated.fields",
+        "experiments._step.federated.field_flow",
         "experiments._step.federated.method",
         "experiments.tasks._broadcasts",
         "experiments.tasks._checks",

@@ -11,7 +11,7 @@ from bagua_jax.entries import Entry
 from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import load
 from bagua_jax.experiments._advice.catalog import survey
-from bagua_jax.experiments._costs import rounds
+from bagua_jax.experiments._costs import communication_rounds
 from bagua_jax.experiments._reports.time_and_bytes import clock
 from bagua_jax.experiments._setup import catalog
 
@@ -83,7 +83,9 @@ def compare(lab, monkeypatch, name, fields):
         "link_parts",
     }:
         assert copy.summary[key] == original.summary[key], key
-    assert rounds.per_step(copy, 0) == rounds.per_step(original, 0)
+    assert communication_rounds.per_step(copy, 0) == communication_rounds.per_step(
+        original, 0
+    )
 
 
 def declared(name):

@@ -25,7 +25,7 @@ from bagua_jax.averaging import Plan
 from bagua_jax.compressors import Compressor
 from bagua_jax.experiments._advice import baseline
 from bagua_jax.experiments._config import ExperimentConfig, Run
-from bagua_jax.experiments._costs import executed, links, messages, totals
+from bagua_jax.experiments._costs import executed, links, peer_traffic, totals
 from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._reports.quality import direction
 from bagua_jax.experiments._reports.time_and_bytes import hosts
@@ -153,7 +153,7 @@ def counted(task: Task, scale: float = 1.0) -> Count:
         text, sent = known[key]
         with accepting_zeros():
             summary = executed.before_training(sent, text, run, task, params)
-        return messages.flat(messages.scaled(summary, scale, parameters))
+        return peer_traffic.flat(peer_traffic.scaled(summary, scale, parameters))
 
     return count
 
@@ -167,8 +167,8 @@ def predicted(
     """
 
     def price(run: Run) -> Priced:
-        summary = messages.summary_of(count(run))
-        sent = messages.of(summary, run)
+        summary = peer_traffic.summary_of(count(run))
+        sent = peer_traffic.of(summary, run)
         scaled = clock.scaled(work(run)) if work else clock
         ends = scaled.seconds(summary, run)
         if sent is None or ends is None:
@@ -197,7 +197,7 @@ def usual(
 
     def count(run: Run) -> dict[str, Any]:
         sent = baseline.count(parameters, clock.network_for(run))
-        return messages.flat(messages.in_each_step(sent))
+        return peer_traffic.flat(peer_traffic.in_each_step(sent))
 
     return predicted(clock, count, work)
 
@@ -210,7 +210,7 @@ def measured(task: Task, data: Data, count: Count) -> Price:
         if run.key not in known:
             known[run.key] = _measure_step_seconds(run, task, data)
         ends = np.arange(run.steps + 1) * known[run.key]
-        return Priced(ends, _bytes(messages.summary_of(count(run))))
+        return Priced(ends, _bytes(peer_traffic.summary_of(count(run))))
 
     return price
 

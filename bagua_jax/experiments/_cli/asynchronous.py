@@ -158,7 +158,7 @@ def main(command: AsyncCommand) -> int:
         [find(run, _run_folder(run, command)) for run in chosen],
         overwrite=command.overwrite,
         reuse=command.reuse,
-        takes_twin=False,
+        takes_duplicate=False,
     )
     failed = False
     for run in chosen:
@@ -193,7 +193,7 @@ def _open_run(
 
     overwrite = command.overwrite and not slurm.has_opened(folder)
     again = overwrite or decisions.must_start_again(
-        find(run, folder), say, reuse=command.reuse, takes_twin=False
+        find(run, folder), say, reuse=command.reuse, takes_duplicate=False
     )
     run = opened(run, overwrite=again, folder=folder, say=say)
     slurm.note_opened(folder)

@@ -4,7 +4,7 @@ No other package knows the keys under which a summary stores them. The entrances
 
 - :class:`.counted.Costs` counts, before and after training, also for a clock.
 - :mod:`.totals` gives each cost of a finished run up to any step.
-- :mod:`.messages` gives the collectives of a finished run, for predicted times.
+- :mod:`.peer_traffic` gives the collectives of a finished run, for predicted times.
 
 docs/costs.md defines each cost, and tests/experiments/test_cost_laws.py has their laws.
 """

@@ -10,16 +10,15 @@ import numpy as np
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._costs import (
     clock_summary,
+    communication_rounds,
     executed,
     links,
     origins,
     recorded,
-    rounds,
     samples,
     server,
 )
-from bagua_jax.experiments._setup import building, catalog
-from bagua_jax.experiments._setup import rounds as _rounds
+from bagua_jax.experiments._setup import building, catalog, round_length
 from bagua_jax.experiments._setup import server as _server
 from bagua_jax.experiments._setup.data.feed import Feed
 from bagua_jax.experiments._step.counting import host_text, wire_facts
@@ -118,7 +117,9 @@ class Costs:
             "rounds": share and round(share * steps, 6),
         }
         costs = lengths | traffic
-        talks = None if self.run._is_by_rounds else rounds.of_recorded(costs)
+        talks = (
+            None if self.run._is_by_rounds else communication_rounds.of_recorded(costs)
+        )
         if talks is not None:
             costs["rounds"] = float(talks.sum())
             costs[origins.KEY] = costs[origins.KEY] | {"rounds": origins.RECORDED}
@@ -180,7 +181,7 @@ class Costs:
         """Count each client's passes over its samples in a round of local epochs."""
         entry = catalog.entry(self.run.algorithm.name)
         one, two = (
-            Costs(_rounds.with_steps(self.run, entry, steps), self.task).work()[:2]
+            Costs(round_length.with_steps(self.run, entry, steps), self.task).work()[:2]
             for steps in (1, 2)
         )
         if None in (*one, *two):

@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 
 from bagua_jax.experiments._costs import origins
-from bagua_jax.experiments._costs.base import SAMPLE_STEPS, SAMPLE_UNIT
+from bagua_jax.experiments._costs.finished_run import SAMPLE_STEPS, SAMPLE_UNIT
 from bagua_jax.experiments._setup.data.feed import Feed
 from bagua_jax.experiments._step.stepping import Source
 

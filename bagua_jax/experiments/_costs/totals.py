@@ -9,8 +9,13 @@ import numpy as np
 
 from bagua_jax.experiments._config.timeline import SECONDS
 from bagua_jax.experiments._config.waiting import NEVER
-from bagua_jax.experiments._costs import messages, origins, rounds, timetable
-from bagua_jax.experiments._costs.base import (
+from bagua_jax.experiments._costs import (
+    communication_rounds,
+    origins,
+    peer_traffic,
+    timetable,
+)
+from bagua_jax.experiments._costs.finished_run import (
     PHASES,
     SAMPLE_STEPS,
     SAMPLE_UNIT,
@@ -55,7 +60,7 @@ def axes(run: Stored) -> dict[str, Axis]:
     for cost in COUNTED:
         if total := of(run, cost):
             found[cost] = total
-    if messages.has_no_peers(run.run):
+    if peer_traffic.has_no_peers(run.run):
         found["bytes"] = undefined
     if has_clock(run):
         found["predicted"] = Total(math.nan, exact=simulated_seconds(run))
@@ -89,9 +94,9 @@ def of(run: Stored, cost: str) -> Total | None:
     if cost in LINKS:
         return _link_bits(run, cost.split("+"))
     if cost == "rounds":
-        return rounds.total(run, _warmup_steps(run))
+        return communication_rounds.total(run, _warmup_steps(run))
     if cost == "bytes":
-        if (sent := messages.of(summary, run.run)) and has_nodes(run):
+        if (sent := peer_traffic.of(summary, run.run)) and has_nodes(run):
             return sent.between_nodes()
         return of_worker(run)
     if summary.get(cost) is None:
@@ -134,7 +139,7 @@ def _mean_step(run: Stored, total: Total) -> float:
 
 def of_worker(run: Stored) -> Total | None:
     """Return the bytes that a worker sends to its peers, over any link."""
-    return None if messages.has_no_peers(run.run) else in_program(run.summary)
+    return None if peer_traffic.has_no_peers(run.run) else in_program(run.summary)
 
 
 def in_program(summary: Mapping[str, Any]) -> Total | None:
@@ -154,7 +159,7 @@ def messages_per_step(run: Stored) -> float | None:
 
 def numbers(run: Stored) -> dict[str, Any]:
     """Return the summary with the means of its traffic, as far as they are defined."""
-    sent = None if messages.has_no_peers(run.run) else run.summary["wire"]
+    sent = None if peer_traffic.has_no_peers(run.run) else run.summary["wire"]
     means = (sent or {}) | run.summary
     if not too_short(run):
         return means
@@ -185,7 +190,7 @@ def without_details(summary: Mapping[str, Any]) -> dict[str, Any]:
 
 def has_nodes(run: Stored) -> bool:
     """Return whether a run has several nodes with several workers each."""
-    sent = messages.of(run.summary, run.run)
+    sent = peer_traffic.of(run.summary, run.run)
     return bool(sent and 1 < sent.per_node < run.run.workers)
 
 
@@ -250,8 +255,8 @@ def records_links(run: Stored) -> bool:
 def origin(run: Stored, cost: str) -> str:
     """Return :data:`RECORDED` or :data:`EXPECTED`; empty for a counted cost."""
     stored = run.summary.get(origins.KEY, {})
-    if cost == "rounds" and not rounds.are_steps(run):
-        if rounds.of_recorded(run.summary) is not None:
+    if cost == "rounds" and not communication_rounds.are_steps(run):
+        if communication_rounds.of_recorded(run.summary) is not None:
             return RECORDED
     return stored.get("epochs" if cost == "samples" else cost, "")
 

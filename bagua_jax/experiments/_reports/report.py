@@ -11,7 +11,7 @@ from rich.text import Text
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._config import ExperimentConfig, claims
 from bagua_jax.experiments._costs import totals
-from bagua_jax.experiments._costs.base import Total
+from bagua_jax.experiments._costs.finished_run import Total
 from bagua_jax.experiments._reports.drawing import colors, drawn
 from bagua_jax.experiments._reports.drawing.loss_figures import Curve, Figure, draw_all
 from bagua_jax.experiments._reports.html import page

@@ -22,11 +22,11 @@ from bagua_jax.experiments._setup.data import inputs
 from bagua_jax.experiments._setup.data.inputs import Inputs
 from bagua_jax.experiments._step import devices
 from bagua_jax.experiments._store import (
+    duplicates,
     folders,
     origin,
     stored_configs,
     trackers,
-    twins,
 )
 from bagua_jax.experiments._store.folders import SUMMARY
 from bagua_jax.experiments._store.origin import Origin
@@ -59,8 +59,8 @@ def changes(run: Run, task: Task) -> str:
 def located(run: Run) -> Run:
     """Return a run in the folder from which a command would take its progress.
 
-    That is a twin's after an edit of its label, or after an edit that was undone. It is
-    the choice of :func:`state` and :func:`must_start_again`, but nothing is written.
+    That is a duplicate's after an edit of its label, or after an edit that was undone.
+    It is the choice of :func:`must_start_again`, but nothing is written.
     The task is loaded only if there is a choice.
 
     Args:
@@ -68,43 +68,49 @@ def located(run: Run) -> Run:
     """
     if run.folder.exists() and not sources.edited(sources.stored(run) or {}):
         return run
-    if not (others := [x for x in twins.of(run) if twins.has_progress(x.folder)]):
+    if not (
+        others := [x for x in duplicates.of(run) if duplicates.has_progress(x.folder)]
+    ):
         return run
     try:
         now = verdicts.present(clock.timed(run))
-        twin = twin_of(now, judge(now.run, now), reuse=False)
+        duplicate = duplicate_of(now, judge(now.run, now), reuse=False)
     except (ConfigError, RunError):  # its data are elsewhere; `cautions` names edits
         renamed = (x for x in others if x.folder.parent == run.folder.parent)
-        twin = next(renamed, None)
-    return run.stored_in(twin.folder, twin.key) if twin else run
+        duplicate = next(renamed, None)
+    return run.stored_in(duplicate.folder, duplicate.key) if duplicate else run
 
 
-def twin_of(now: Present, verdict: Verdict, *, reuse: bool) -> Run | None:
+def duplicate_of(now: Present, verdict: Verdict, *, reuse: bool) -> Run | None:
     """Find the same run under another label, or from before an edit that was undone."""
     exists = now.run.folder.exists()
     if exists and verdict.is_same:
         return None
-    for twin in twins.of(now.run):
-        if twins.has_progress(twin.folder) and _fits_better(twin, now, verdict):
-            if exists and reuse and not judge(twin, now).is_open:
-                return None  # `--reuse` keeps the run, unless it answers for the twin
-            return twin if now.has_data_of(origin.read(twin.folder)) else None
+    for duplicate in duplicates.of(now.run):
+        if duplicates.has_progress(duplicate.folder) and _fits_better(
+            duplicate, now, verdict
+        ):
+            if exists and reuse and not judge(duplicate, now).is_open:
+                return (
+                    None  # `--reuse` keeps the run, unless it answers for the duplicate
+                )
+            return duplicate if now.has_data_of(origin.read(duplicate.folder)) else None
     return None
 
 
-def _fits_better(twin: Run, now: Present, verdict: Verdict) -> bool:
-    """Return whether a twin is the present run, or has what the stored run lacks."""
-    found = judge(twin, now)
+def _fits_better(duplicate: Run, now: Present, verdict: Verdict) -> bool:
+    """Return whether it is the present run, or has what the stored run lacks."""
+    found = judge(duplicate, now)
     if found.is_outdated or not found.obstacle:
         return found.is_same
-    if found.is_same and verdict.parts and sources.traces(twin):
+    if found.is_same and verdict.parts and sources.traces(duplicate):
         return True
     # Only its files speak for it. A script may have a run for each of its calls.
     turn = now.trace.turn if isinstance(now.trace, Trace) else 0
     is_other_call = any(x.turn != turn for x in sources.traces(now.run)[:1])
     lacks = verdict.files or verdict.unknown or verdict.event
     has_files = sources.known(now.files) == now.files
-    return has_files and bool(lacks or (is_other_call and sources.script_of(twin)))
+    return has_files and bool(lacks or (is_other_call and sources.script_of(duplicate)))
 
 
 def is_requeued(now: Present) -> bool:
@@ -121,14 +127,14 @@ def state(run: Run, *, overwrite: bool, reuse: bool) -> str:
     try:
         now = verdicts.present(run)
         verdict = judge(run, now)
-        twin = twin_of(now, verdict, reuse=reuse)
+        duplicate = duplicate_of(now, verdict, reuse=reuse)
         if not reuse and (reason := questions.of(run)):
             return f"needs --reuse or --overwrite: {reason}"
     except (ConfigError, RunError) as error:
         return f"cannot be compared here: {error}"
-    word = "finished" if ((twin or run).folder / SUMMARY).exists() else "to run"
-    if twin:
-        return f"{word}, from {twin.folder}"
+    word = "finished" if ((duplicate or run).folder / SUMMARY).exists() else "to run"
+    if duplicate:
+        return f"{word}, from {duplicate.folder}"
     is_kept = verdict.can_be_kept and (reuse or is_requeued(now))
     if verdict.is_outdated and not is_kept:
         return f"to run again: {verdict}{_details(verdict)}"
@@ -140,7 +146,7 @@ def must_start_again(
     say: Callable[[str], None],
     *,
     reuse: bool = False,
-    takes_twin: bool = True,
+    takes_duplicate: bool = True,
     given: Inputs | None = None,
 ) -> bool:
     """Decide about the folder of a run, and say why.
@@ -149,23 +155,24 @@ def must_start_again(
         run: the run, with its folder and key on disk.
         say: prints a message.
         reuse: whether to keep the run in any case.
-        takes_twin: whether a new or outdated run gets the progress of an equal one.
+        takes_duplicate: whether a new or outdated run gets an equal one's progress.
             The caller must then not hold the lock of its folder.
         given: its task and data, unless it finds them itself.
     """
-    if takes_twin:
-        twins.respell(run)
+    if takes_duplicate:
+        duplicates.respell(run)
     now = verdicts.present(run, given)
     verdict = judge(run, now)
-    if takes_twin and (twin := twin_of(now, verdict, reuse=reuse)):
+    if takes_duplicate and (duplicate := duplicate_of(now, verdict, reuse=reuse)):
         with contextlib.suppress(RunError):  # it is in use or damaged, so train anew
-            twins.copy(twin, run)
+            duplicates.copy(duplicate, run)
             if run.track:
                 (run.folder / trackers._UNSENT_FILE).touch()
             if verdict.is_same:
-                say(f"it is the same run as {twin.label}, whose progress it takes")
+                say(f"it is the same run as {duplicate.label}, whose progress it takes")
             else:
-                say(f"{verdict}; this version's run returns from {twin.folder.parent}")
+                place = duplicate.folder.parent
+                say(f"{verdict}; this version's run returns from {place}")
             return False
     reuse = reuse or (verdict.is_outdated and is_requeued(now))
     reuse = reuse and verdict.can_be_kept
@@ -174,7 +181,7 @@ def must_start_again(
         say(f"{verdict} after the run began; the run is kept{details}")
     elif verdict.is_outdated:
         say(f"{verdict}, so the run starts again{_details(verdict)}")
-        undo = "undo the change, or " if takes_twin and verdict.is_certain else ""
+        undo = "undo the change, or " if takes_duplicate and verdict.is_certain else ""
         if verdict.can_be_kept:
             say(f"to get the old run back, {undo}move it back and use --reuse")
         if verdict.parts and not verdict.files:
@@ -228,7 +235,7 @@ def record(run: Run, given: Inputs | None = None, *, goes_on: bool = False) -> N
     begun = Origin(
         now.precision, fingerprint, sources.caches(files), loading, test=test
     )
-    if goes_on or twins.has_progress(run.folder):
+    if goes_on or duplicates.has_progress(run.folder):
         begun, sentences = _continued(now, begun)
     else:
         _store(now)

@@ -12,10 +12,10 @@ from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._jobs import slurm
 from bagua_jax.experiments._reuse import ancestry, decisions, sources, verdicts
 from bagua_jax.experiments._reuse.verdicts import Present, Verdict, judge
-from bagua_jax.experiments._setup import catalog, unannotated
+from bagua_jax.experiments._setup import annotation_advice, catalog
 from bagua_jax.experiments._setup.data import inputs
 from bagua_jax.experiments._setup.data.inputs import Inputs
-from bagua_jax.experiments._store import folders, origin, stored_configs, twins
+from bagua_jax.experiments._store import duplicates, folders, origin, stored_configs
 from bagua_jax.experiments._store.folders import SUMMARY
 from bagua_jax.experiments._store.traces import LOADER, Trace
 from bagua_jax.experiments.config.messages import ConfigError, RunError
@@ -33,7 +33,7 @@ def require_answers(
     overwrite: bool = False,
     reuse: bool = False,
     is_judged: bool = False,
-    takes_twin: bool = True,
+    takes_duplicate: bool = True,
     given: Inputs | None = None,
 ) -> None:
     """Raise one error for all runs that need a decision of the user.
@@ -44,7 +44,7 @@ def require_answers(
         reuse: whether it has ``--reuse``.
         is_judged: whether another process has decided to keep them. Only their data
             are then compared.
-        takes_twin: as in :func:`.sameness.must_start_again`.
+        takes_duplicate: as in :func:`.decisions.must_start_again`.
         given: their task and data, unless they find them themselves.
 
     Raises:
@@ -62,7 +62,7 @@ def require_answers(
             elif is_judged:
                 reason = "" if reuse or _can_go_on(run, now) else _OTHER_DATA
             else:
-                reason = _reason(now, reuse=reuse, takes_twin=takes_twin)
+                reason = _reason(now, reuse=reuse, takes_duplicate=takes_duplicate)
             if reason:
                 folders.read_run(run.folder)  # a newer format has its own error
                 labels.setdefault(reason, []).append(run.label)
@@ -95,23 +95,25 @@ def _listed(labels: list[str]) -> str:
 def _begins(now: Present, is_repeated: bool) -> bool:
     """Return whether a run takes its first step in this command."""
     run = now.run
-    if is_repeated or not twins.has_progress(run.folder):
+    if is_repeated or not duplicates.has_progress(run.folder):
         return True
     return judge(run, now).is_outdated and not decisions.is_requeued(now)
 
 
 def of(run: Run) -> str:
     """Say why a stored run needs a decision; empty if it needs none."""
-    return _reason(verdicts.present(run), reuse=False, takes_twin=True)
+    return _reason(verdicts.present(run), reuse=False, takes_duplicate=True)
 
 
-def _reason(now: Present, *, reuse: bool, takes_twin: bool) -> str:
+def _reason(now: Present, *, reuse: bool, takes_duplicate: bool) -> str:
     run = now.run
     verdict = judge(run, now)
-    if takes_twin and (twin := decisions.twin_of(now, verdict, reuse=reuse)):
-        run = twin
-        verdict = judge(twin, now)
-    if not twins.has_progress(run.folder):
+    if takes_duplicate and (
+        duplicate := decisions.duplicate_of(now, verdict, reuse=reuse)
+    ):
+        run = duplicate
+        verdict = judge(duplicate, now)
+    if not duplicates.has_progress(run.folder):
         return ""
     is_finished = (run.folder / SUMMARY).exists()
     if not verdict.can_be_kept:
@@ -135,7 +137,7 @@ def _reason(now: Present, *, reuse: bool, takes_twin: bool) -> str:
 
 def _can_go_on(run: Run, now: Present) -> bool:
     """Return whether a run has no checkpoint that would continue on other data."""
-    if (run.folder / SUMMARY).exists() or not twins.has_progress(run.folder):
+    if (run.folder / SUMMARY).exists() or not duplicates.has_progress(run.folder):
         return True
     return now.has_data_of(origin.read(run.folder))
 
@@ -174,7 +176,9 @@ def _lacking_types(run: Run) -> str:
         return ""
     known = catalog.parameters(run.algorithm.name)
     given = run.algorithm.arguments
-    return "".join(unannotated.advice(known[k], given[k]) for k in given if k in known)
+    return "".join(
+        annotation_advice.advice(known[k], given[k]) for k in given if k in known
+    )
 
 
 def settled(run: Run) -> Run:
@@ -188,5 +192,5 @@ def settled(run: Run) -> Run:
     with folders.locked(run.folder):
         folders.put_aside(run.folder)
     run = stored_configs.as_new(run)
-    run.folder.mkdir(exist_ok=True)  # so the old run does not return as its twin
+    run.folder.mkdir(exist_ok=True)  # so the old run does not return as its duplicate
     return run

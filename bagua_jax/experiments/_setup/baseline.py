@@ -11,7 +11,7 @@ from typing import Any
 from bagua_jax.experiments._config import names, participation, sharding
 from bagua_jax.experiments._config.experiment import ExperimentConfig
 from bagua_jax.experiments._config.methods import AlgorithmConfig
-from bagua_jax.experiments._setup import rounds
+from bagua_jax.experiments._setup import round_length
 from bagua_jax.experiments._setup.lookup import entry, parameters, uses_optimizer
 from bagua_jax.experiments.config.messages import ConfigError
 
@@ -48,7 +48,9 @@ def of(algorithm: AlgorithmConfig, config: ExperimentConfig) -> ExperimentConfig
 def _has_rounds(algorithm: AlgorithmConfig) -> bool:
     """Return whether ``local_epochs`` can set the steps between its exchanges."""
     known = entry(algorithm.name)
-    return known.own_params and rounds.argument(known) in parameters(algorithm.name)
+    return known.own_params and round_length.argument(known) in parameters(
+        algorithm.name
+    )
 
 
 def _without_a_buffer(

@@ -28,24 +28,24 @@ from bagua_jax.experiments._config import (
 from bagua_jax.experiments._config import arguments as _arguments
 from bagua_jax.experiments._config.waiting import NEVER
 from bagua_jax.experiments._setup import (
+    annotation_advice,
+    argument_kinds,
+    by_speed,
     chain,
-    faults,
     formulas,
-    links,
+    method_faults,
     optimizers,
     pacing,
     resetting,
-    rounds,
-    unannotated,
+    round_length,
 )
-from bagua_jax.experiments._setup import kinds as _kinds
-from bagua_jax.experiments._setup.lookup import entry, parameters
-from bagua_jax.experiments._setup.parts import (
+from bagua_jax.experiments._setup.compressors_and_graphs import (
     build_by_speed,
     check_round_limit,
     compressor,
     topology,
 )
+from bagua_jax.experiments._setup.lookup import entry, parameters
 from bagua_jax.primitives import AxisName
 
 MAX_TRACED_STEPS = 16  # limit on traced steps of a time-varying topology
@@ -117,13 +117,14 @@ def relaxation(
     """
     algorithm, where = evaluate(run)[0].algorithm, f"algorithms.{run.label}"
     arguments = {k: paths.expand(v) for k, v in algorithm.arguments.items()}
-    kinds, by_speed = _argument_kinds(run), None
+    kinds = _argument_kinds(run)
+    ratios = None
     supplied = entry(algorithm.name)._declared.takes
     is_compressed = "compressor" in (*arguments, *kinds.values())
     if written := arguments.get("compressor"):
         path = f"{where}.compressor"
         if names.read_call(written, compressors.REGISTRY, path)[0] == "by_speed":
-            by_speed = build_by_speed(written, path, algorithm)
+            ratios = build_by_speed(written, path, algorithm)
             del kinds["compressor"]
 
     def build(name: str, written: Any) -> Any:
@@ -169,9 +170,9 @@ def relaxation(
         arguments["schedule"] = rate if callable(rate) else None
     try:
         factory = factory or entry(algorithm.name).factory
-        if by_speed is not None:
+        if ratios is not None:
             places = run.places if run.per_node == 1 else []
-            factory = links.gossips(factory, by_speed, places)
+            factory = by_speed.gossips(factory, ratios, places)
         with warnings.catch_warnings():
             if algorithm.may_diverge:  # the user expects problems
                 warnings.simplefilter("ignore", UserWarning)
@@ -293,11 +294,11 @@ def evaluate(run: Run) -> tuple[Run, dict[str, float]]:
 
 
 def _argument_kinds(run: Run) -> dict[str, str]:
-    """Return the kind of each argument that has a value; see ``_kinds.of``."""
+    """Return the kind of each argument that has a value."""
     algorithm = run.algorithm
     known = parameters(algorithm.name) if algorithm.arguments else {}
     return {
-        name: _kinds.of(known[name], value)
+        name: argument_kinds.of(known[name], value)
         for name, value in algorithm.arguments.items()
         if name in known and (value is not None or name == "matrices")
     }
@@ -306,9 +307,9 @@ def _argument_kinds(run: Run) -> dict[str, str]:
 def round_steps(run: Run) -> float | jax.Array | None:
     """Return the mean steps of a round; ``None`` if the algorithm states none."""
     known = entry(run.algorithm.name)
-    if not rounds.argument(known):  # whole numbers are computed already
+    if not round_length.argument(known):  # whole numbers are computed already
         run, _ = evaluate(run)
-    return rounds.mean_steps(known, run.algorithm.arguments)
+    return round_length.mean_steps(known, run.algorithm.arguments)
 
 
 def period(run: Run) -> int:
@@ -366,14 +367,14 @@ def _model_of(run: Run) -> optax.Params:
 
 def fault(run: Run, error: Exception) -> ConfigError | None:
     """Name the field of a custom method that has caused an error of JAX, if any."""
-    found = faults.find(endless(run), error, relaxation, lambda: _model_of(run))
+    found = method_faults.find(endless(run), error, relaxation, lambda: _model_of(run))
     return ConfigError(f"algorithms.{run.label}: {found}") if found else None
 
 
 def refusal(run: Run, error: Exception) -> ConfigError:
     known, given = parameters(run.algorithm.name), run.algorithm.arguments
     advice = "".join(
-        unannotated.advice(known[k], given[k]) for k in given if k in known
+        annotation_advice.advice(known[k], given[k]) for k in given if k in known
     )
     if isinstance(error, NameError) and "unbound axis name" in str(error):
         advice = " Here only the argument axis_name is an axis, and only in the step."

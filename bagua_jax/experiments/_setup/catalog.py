@@ -17,14 +17,15 @@ from bagua_jax.experiments._config import arguments as _arguments
 from bagua_jax.experiments._config import secrets as _secrets
 from bagua_jax.experiments._config.mistakes import Noted, together
 from bagua_jax.experiments._setup import (
+    argument_kinds,
     clock_rules,
     formulas,
-    kinds,
+    optimizer_check,
     optimizers,
     own_fields,
-    rounds,
-    undone_exchanges,
+    round_length,
 )
+from bagua_jax.experiments._setup.algorithm_arguments import late, resolve_algorithm
 from bagua_jax.experiments._setup.building import (
     clipped,
     evaluate,
@@ -38,14 +39,13 @@ from bagua_jax.experiments._setup.building import learning_rate as learning_rate
 from bagua_jax.experiments._setup.building import (
     optimizer_state_path as optimizer_state_path,
 )
+from bagua_jax.experiments._setup.compressors_and_graphs import compressor, topology
 from bagua_jax.experiments._setup.lookup import (
     entry,
     parameters,
     registered,
     uses_optimizer,
 )
-from bagua_jax.experiments._setup.parts import compressor, topology
-from bagua_jax.experiments._setup.resolving import late, resolve_algorithm
 from bagua_jax.experiments._setup.server import has_server, require_fit_for_a_server
 
 __all__ = [
@@ -124,7 +124,7 @@ def _check_parts(algorithm: AlgorithmConfig, config: ExperimentConfig) -> None:
                 continue
             path = f"algorithms.{algorithm.label}.{name}"
             with noted:
-                match kinds.of(known[name], value):
+                match argument_kinds.of(known[name], value):
                     case "compressor" if "by_speed" not in str(value):
                         compressor(value, path)
                     case "topology" if "workers" not in algorithm.arguments:
@@ -157,12 +157,14 @@ def written_out(algorithm: AlgorithmConfig, config: ExperimentConfig) -> Run:
         algorithm, used if uses_optimizer(algorithm) else OptimizerConfig()
     )
     clock_rules.check(run)
-    return rounds.in_steps(run, float(round_steps(run) or 1)) if run.rounds else run
+    return (
+        round_length.in_steps(run, float(round_steps(run) or 1)) if run.rounds else run
+    )
 
 
 def _warn_if_too_short(run: Run) -> None:
     """Warn if a run ends before the first exchange of its algorithm."""
-    name = rounds.argument(entry(run.algorithm.name)) or "local_steps"
+    name = round_length.argument(entry(run.algorithm.name)) or "local_steps"
     least = run.algorithm.arguments.get(name) or 1
     if run.steps < least:
         warn(
@@ -192,7 +194,7 @@ def try_out(run: Run) -> None:
         with averaging._for_a_server(run.label if has_server(run) else ""):
             transform(run, axis_name="workers")
         _check_optimizer(run)
-        undone_exchanges.refuse(run)
+        optimizer_check.refuse(run)
         trace_step(run)
     _warn_if_too_short(run)
 
@@ -203,7 +205,7 @@ def _require_optimizer_names(run: Run) -> None:
     for name, value in run.algorithm.arguments.items():
         if not isinstance(value, dict) or "name" in value:
             continue
-        if name in known and kinds.of(known[name], value) == "optimizer":
+        if name in known and argument_kinds.of(known[name], value) == "optimizer":
             raise ConfigError(
                 f"algorithms.{run.label}.{name}: has no name, so it would be plain "
                 "sgd, and not the algorithm's default. Add one, such as `name: sgd`."

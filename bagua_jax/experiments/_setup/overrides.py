@@ -253,12 +253,12 @@ def _kind_of(key: str, kind: str, section: Mapping[Any, Any]) -> str:
     """Return the kind of a field; an algorithm may take a compressor under any name."""
     if kind != "algorithm" or key in _SECTIONS:
         return key
-    from bagua_jax.experiments._setup import kinds  # imports jax
+    from bagua_jax.experiments._setup import argument_kinds  # imports jax
 
     parameter = _parameters(kind, section).get(key)
     if parameter is None:
         return key
-    found = kinds.of(parameter, section.get(key))
+    found = argument_kinds.of(parameter, section.get(key))
     return found if found in _SECTIONS else key
 
 

@@ -7,8 +7,8 @@ from typing import Any
 from bagua_jax.algorithms import REGISTRY as ALGORITHMS
 from bagua_jax.compressors.compatibility import Plan, choose_plan
 from bagua_jax.experiments._config import ConfigError, names
+from bagua_jax.experiments._setup.compressors_and_graphs import compressor
 from bagua_jax.experiments._setup.lookup import parameters
-from bagua_jax.experiments._setup.parts import compressor
 
 _COMPRESSOR = "algorithm.compressor"
 

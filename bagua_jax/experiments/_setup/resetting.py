@@ -16,7 +16,7 @@ from bagua_jax import branches
 from bagua_jax._internal.extra_args import accepting
 from bagua_jax.experiments._config import AlgorithmConfig, ConfigError
 from bagua_jax.experiments._config.waiting import NEVER, Wait
-from bagua_jax.experiments._setup import rounds
+from bagua_jax.experiments._setup import round_length
 from bagua_jax.experiments._setup.lookup import entry
 from bagua_jax.experiments._setup.pacing import is_schedule
 
@@ -60,7 +60,7 @@ def require_rounds(
 ) -> None:
     """Refuse an algorithm without such rounds, by its known and given arguments."""
     found = entry(algorithm.name)
-    argument = rounds.argument(found)
+    argument = round_length.argument(found)
     cure = "Use one such as fedavg or diloco"
     if found.is_optimizer:
         fault = "is its own optimizer"

@@ -11,7 +11,7 @@ from bagua_jax._internal.old_versions.runs import format_1
 from bagua_jax._internal.system import extras, local_folders, redaction
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._config import Run, keywords, names
-from bagua_jax.experiments._costs.base import FROM_FILE
+from bagua_jax.experiments._costs.finished_run import FROM_FILE
 from bagua_jax.experiments._store import integrity, old_names, series, undefined
 from bagua_jax.experiments._store.folders import (
     METRICS,

@@ -17,8 +17,8 @@ import numpy as np
 
 from bagua_jax import network, wire
 from bagua_jax.experiments import _config as configs
-from bagua_jax.experiments._costs import messages
-from bagua_jax.experiments._costs.base import cumulative
+from bagua_jax.experiments._costs import peer_traffic
+from bagua_jax.experiments._costs.finished_run import cumulative
 from bagua_jax.experiments._reports.terminal import human_bytes
 from bagua_jax.experiments._setup import catalog, sweep
 from bagua_jax.experiments._step import devices
@@ -141,7 +141,7 @@ def race(
     }
     usual = chosen[_REFERENCE][0]
     if in_bfloat16:
-        usual = usual._replace(summary=messages.scaled(usual.summary, 0.5))
+        usual = usual._replace(summary=peer_traffic.scaled(usual.summary, 0.5))
     for label, runs in chosen.items():
         reference = np.mean(taken[_REFERENCE])
         found[label] = {"tokens": (reference / taken[label]).tolist()}

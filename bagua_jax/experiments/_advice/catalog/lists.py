@@ -14,7 +14,7 @@ from bagua_jax._internal import baselines
 from bagua_jax.compressors import Compressor
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._advice.catalog import stored_lists, survey
-from bagua_jax.experiments._setup import catalog, links, optimizers
+from bagua_jax.experiments._setup import by_speed, catalog, optimizers
 from bagua_jax.topologies import Topology
 
 
@@ -49,7 +49,7 @@ def _compressor_rows() -> list[Listed]:
         rows.append(
             Listed(name, _doc_summary(factory), (f"{sent:.3g}", _format_bound(made)))
         )
-    return [*rows, Listed("by_speed", _doc_summary(links.by_speed), ("", ""))]
+    return [*rows, Listed("by_speed", _doc_summary(by_speed.by_speed), ("", ""))]
 
 
 def _format_bound(made: Compressor | Topology) -> str:

@@ -16,7 +16,7 @@ from bagua_jax.experiments import tasks
 from bagua_jax.experiments._advice.catalog import lists, survey
 from bagua_jax.experiments._advice.catalog.formula import readable
 from bagua_jax.experiments._config import names
-from bagua_jax.experiments._setup import catalog, examples, links, optimizers
+from bagua_jax.experiments._setup import by_speed, catalog, examples, optimizers
 from bagua_jax.experiments.config.messages import unknown
 
 _CHAIN_POSITIONS = {
@@ -93,7 +93,7 @@ def look_up(name: str) -> list[Entry]:
         return [_describe_custom(name)]
     known: dict[str, dict[str, Any]] = {
         "algorithms": {k: entry.factory for k, entry in ALGORITHMS.items()},
-        "compressors": compressors.REGISTRY | {"by_speed": links.by_speed},
+        "compressors": compressors.REGISTRY | {"by_speed": by_speed.by_speed},
         "topologies": dict(topologies.REGISTRY),
         "aggregators": dict(aggregators.REGISTRY),
         "tasks": dict(tasks.TASKS),

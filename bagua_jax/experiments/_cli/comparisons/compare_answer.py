@@ -8,7 +8,7 @@ import numpy as np
 
 from bagua_jax.experiments._cli.comparisons.compare_figure import Figure
 from bagua_jax.experiments._cli.shared import base
-from bagua_jax.experiments._costs.rounds import are_steps
+from bagua_jax.experiments._costs.communication_rounds import are_steps
 from bagua_jax.experiments._reports.drawing.layout import Layout
 from bagua_jax.experiments._reports.quality import direction, metrics
 from bagua_jax.experiments._reports.quality.curves import have_own_models

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._cli.comparisons.compare_flags import CompareCommand
 from bagua_jax.experiments._costs import totals
-from bagua_jax.experiments._costs.base import STEP_UNIT
+from bagua_jax.experiments._costs.finished_run import STEP_UNIT
 from bagua_jax.experiments._reports.results import effects
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.settings.grid import Grid

@@ -9,7 +9,7 @@ from bagua_jax.experiments._config import ConfigError, Run, names, quote
 from bagua_jax.experiments._config.durations import duration
 from bagua_jax.experiments._config.strict_yaml import read_call_text
 from bagua_jax.experiments._costs.counted import Costs
-from bagua_jax.experiments._setup import catalog, rounds
+from bagua_jax.experiments._setup import catalog, round_length
 from bagua_jax.experiments._setup.data.feed import Feed
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks.data import generator
@@ -79,7 +79,7 @@ def gradients_per_step(run: Run, task: Task, data: Feed) -> np.ndarray:
     of_last = count(run)
     if not run._is_by_rounds or (of_last == 1).all():
         return of_last
-    two_steps = rounds.with_steps(run, catalog.entry(run.algorithm.name), 2)
+    two_steps = round_length.with_steps(run, catalog.entry(run.algorithm.name), 2)
     of_others = 2 * count(two_steps) - of_last
     return of_others + (of_last - of_others) / data.local_steps(slice(None))
 

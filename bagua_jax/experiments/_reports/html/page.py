@@ -18,8 +18,8 @@ from bagua_jax import network
 from bagua_jax._internal.system import redaction
 from bagua_jax.experiments._config import secrets as _secrets
 from bagua_jax.experiments._config.names import is_own
-from bagua_jax.experiments._costs import messages, totals
-from bagua_jax.experiments._costs.base import Total
+from bagua_jax.experiments._costs import peer_traffic, totals
+from bagua_jax.experiments._costs.finished_run import Total
 from bagua_jax.experiments._costs.links import in_words
 from bagua_jax.experiments._reports.drawing import colors
 from bagua_jax.experiments._reports.html import opening, page_curves
@@ -205,7 +205,7 @@ def _chart_data(
     """
     timed = {} if timed is None else timed
     networks = {}
-    counted = messages.of(run.summary, run.run)
+    counted = peer_traffic.of(run.summary, run.run)
     if counted and not simulated.has_clock([run]):  # no other time fits a clock
         if (key := counted.key) not in timed:
             timed[key] = _seconds_by_network(run, between)
@@ -313,7 +313,7 @@ def _with_main_metric(
 
 def _seconds_by_network(run: Finished, between: str) -> _Seconds:
     """Predict the communication time on ``between`` and on all presets."""
-    counted = messages.of(run.summary, run.run)
+    counted = peer_traffic.of(run.summary, run.run)
     if counted is None:
         return {}
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments._costs.base import STEP_UNIT
+from bagua_jax.experiments._costs.finished_run import STEP_UNIT
 from bagua_jax.experiments._reports.other_logs import curve_fields, curve_stepless
 from bagua_jax.experiments._reports.other_logs import curve_names as names
 from bagua_jax.experiments._reports.other_logs import curve_records as json_logs

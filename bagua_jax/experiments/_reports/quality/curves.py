@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from bagua_jax.experiments._costs.base import cumulative as cumulative
-from bagua_jax.experiments._costs.base import seconds as seconds
+from bagua_jax.experiments._costs.finished_run import cumulative as cumulative
+from bagua_jax.experiments._costs.finished_run import seconds as seconds
 from bagua_jax.experiments._reports.quality import direction
 from bagua_jax.experiments._store import series
 from bagua_jax.experiments.runs.finished import Finished

@@ -11,12 +11,12 @@ from bagua_jax._internal.warning import warn
 from bagua_jax.entries import Late
 from bagua_jax.experiments._config import Conditions, Run
 from bagua_jax.experiments._config.durations import duration
-from bagua_jax.experiments._costs import messages
+from bagua_jax.experiments._costs import peer_traffic
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments._reports.time_and_bytes import hosts, simulated, waiting
 from bagua_jax.experiments._reports.time_and_bytes.work import Work, of_runs
-from bagua_jax.experiments._setup import building, catalog, resolving
+from bagua_jax.experiments._setup import algorithm_arguments, building, catalog
 from bagua_jax.experiments._setup.networks import network_between, network_of
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.runs.finished import Finished
@@ -71,7 +71,9 @@ class Clock(NamedTuple):
         )
         return self._replace(compute=compute)
 
-    def network_for(self, run: Run, sent: messages.Messages | None = None) -> Network:
+    def network_for(
+        self, run: Run, sent: peer_traffic.Messages | None = None
+    ) -> Network:
         """Return the network between the workers of a run with these messages."""
         size = sent.per_node if sent else run.per_node
         per_node = self.per_node or (size if size > 1 else None)
@@ -93,7 +95,7 @@ class Clock(NamedTuple):
             or if its background needs code that is missing.
         """
         simulated.require_no_clock(run)
-        sent = messages.of(summary, run)
+        sent = peer_traffic.of(summary, run)
         if sent is None:
             return None
         net = self.network_for(run, sent)
@@ -121,7 +123,7 @@ class Clock(NamedTuple):
     def _in_background(
         self,
         took: np.ndarray,
-        sent: messages.Messages,
+        sent: peer_traffic.Messages,
         run: Run,
         net: Network,
         host: hosts.Host,
@@ -137,7 +139,7 @@ class Clock(NamedTuple):
         return waits
 
 
-def _host_of(sent: messages.Messages, run: Run, net: Network) -> hosts.Host | None:
+def _host_of(sent: peer_traffic.Messages, run: Run, net: Network) -> hosts.Host | None:
     """Return a node's host, if devices would run the exchanges in the background."""
     if not run.background:
         return None
@@ -284,7 +286,7 @@ def _may_be_late(run: Finished) -> bool:
     if run.run is None:
         return False
     try:
-        return bool(resolving.late(run.run))
+        return bool(algorithm_arguments.late(run.run))
     except ConfigError:  # a user's algorithm whose code is gone
         return True
 

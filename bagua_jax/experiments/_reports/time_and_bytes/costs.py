@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from bagua_jax.experiments._costs import messages, totals
+from bagua_jax.experiments._costs import peer_traffic, totals
 from bagua_jax.experiments._reports.quality import direction
 from bagua_jax.experiments._reports.settings.question import Machine
 from bagua_jax.experiments._reports.settings.seeds import (
@@ -137,7 +137,7 @@ def _timed(setting: Aligned, clock: Clock) -> Aligned:
     axes = [dict(of_run) for of_run in setting.axes]
     for run, of_run in zip(setting.runs, axes, strict=True):
         ends = clock.seconds(run.summary, run.run)
-        if ends is None and messages.has_no_peers(run.run):
+        if ends is None and peer_traffic.has_no_peers(run.run):
             of_run["predicted"] = totals.undefined
         elif ends is not None:
             steps = np.arange(len(ends))

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from bagua_jax.entries import Late
-from bagua_jax.experiments._setup import catalog, rounds
+from bagua_jax.experiments._setup import catalog, round_length
 
 COPY_BYTES = 4  # per parameter, round and direction
 COPY_RATE = 25e9  # bytes/s of a node: pinned memory over 16 lanes of PCIe 4
@@ -71,5 +71,7 @@ class Host(NamedTuple):
 def period(algorithm: str, arguments: Mapping[str, Any]) -> float:
     """Return the number of steps in which the host gets the whole model once."""
     defaults = {k: x.default for k, x in catalog.parameters(algorithm).items()}
-    steps = rounds.mean_steps(catalog.entry(algorithm), defaults | dict(arguments))
+    steps = round_length.mean_steps(
+        catalog.entry(algorithm), defaults | dict(arguments)
+    )
     return float(steps or 1)

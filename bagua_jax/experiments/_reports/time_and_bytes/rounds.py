@@ -5,8 +5,8 @@ from collections.abc import Iterable, Sequence
 
 from bagua_jax.experiments._config.waiting import NEVER
 from bagua_jax.experiments._costs import totals
-from bagua_jax.experiments._costs.base import STEP_UNIT
-from bagua_jax.experiments._costs.rounds import are_steps
+from bagua_jax.experiments._costs.communication_rounds import are_steps
+from bagua_jax.experiments._costs.finished_run import STEP_UNIT
 from bagua_jax.experiments.runs.finished import Finished
 
 

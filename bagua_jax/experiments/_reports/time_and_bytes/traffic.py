@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._config import names
-from bagua_jax.experiments._costs import messages, totals
+from bagua_jax.experiments._costs import peer_traffic, totals
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._setup import server
 from bagua_jax.experiments._setup.networks import network_of
@@ -128,7 +128,7 @@ def on_same_nodes(
             size = largest
         elif size == 1 and network and not _is_preset(network):
             size = n // network_of(network, n).num_nodes
-        return run._replace(summary=messages.on_nodes(run.summary, size))
+        return run._replace(summary=peer_traffic.on_nodes(run.summary, size))
 
     return [place(run) if _is_counted(run) else run for run in runs]
 
@@ -157,7 +157,9 @@ def for_parameters(runs: Sequence[Finished], parameters: float) -> list[Finished
 
     def grown(run: Finished) -> Finished:
         factor = factors.get(run.run.task, 1) if run.run else 1  # none for a file
-        return run._replace(summary=messages.scaled(run.summary, factor, parameters))
+        return run._replace(
+            summary=peer_traffic.scaled(run.summary, factor, parameters)
+        )
 
     return [*map(grown, runs)]
 
@@ -185,4 +187,4 @@ def growth(own: int, parameters: float) -> float:
 
 
 def _is_counted(run: Finished) -> bool:
-    return bool(messages.of(run.summary, run.run))
+    return bool(peer_traffic.of(run.summary, run.run))

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 
 from bagua_jax import wire
-from bagua_jax.experiments._costs.messages import Kind
+from bagua_jax.experiments._costs.peer_traffic import Kind
 from bagua_jax.wire.base import PAIRWISE
 
 

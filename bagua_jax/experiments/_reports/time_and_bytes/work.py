@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from bagua_jax.experiments._config import Conditions
-from bagua_jax.experiments._costs import messages, totals
+from bagua_jax.experiments._costs import peer_traffic, totals
 from bagua_jax.experiments.runs.finished import Finished
 
 
@@ -67,7 +67,7 @@ def of_configs(
 def of_runs(runs: Mapping[str, Finished]) -> Work:
     """Compare the finished runs whose time can be predicted."""
     timed = {
-        name: run for name, run in runs.items() if messages.of(run.summary, run.run)
+        name: run for name, run in runs.items() if peer_traffic.of(run.summary, run.run)
     }
     # Epochs also count a method's second gradients, so the largest size is right.
     size = max(map(_size_of_data, timed.values()), default=0)

@@ -19,7 +19,7 @@ from bagua_jax.experiments._config import Conditions, names, paths
 from bagua_jax.experiments._config.strict_yaml import read_call_text
 from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._setup.data import precision
-from bagua_jax.experiments._setup.data.versions import Versions
+from bagua_jax.experiments._setup.data.task_versions import Versions
 from bagua_jax.experiments.tasks import Data, Task, _fingerprint
 
 _MAX_KEPT_BYTES = 2**29  # of the data of other seeds

@@ -17,7 +17,7 @@ from bagua_jax._internal.jaxprs import sizes
 from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax.experiments._setup.data.feed import Feed, Padded
 from bagua_jax.experiments._step import stepping
-from bagua_jax.experiments._step.federated import versions
+from bagua_jax.experiments._step.federated import old_models
 from bagua_jax.experiments._step.federated.parts import (
     Part,
     Tree,
@@ -234,7 +234,7 @@ def _round(
 
     def train(table: jax.Array, own: tuple[_Client, Part]) -> tuple[jax.Array, Tree]:
         client, _ = own
-        facts = versions.with_lag(kept, server.params, client.facts)
+        facts = old_models.with_lag(kept, server.params, client.facts)
         client = client._replace(facts=facts)
         start = start_of(*own)
 

@@ -13,7 +13,7 @@ from bagua_jax.experiments._setup import building, catalog, server
 from bagua_jax.experiments._setup.data.feed import Feed
 from bagua_jax.experiments._setup.pacing import is_schedule
 from bagua_jax.experiments._step import stepping
-from bagua_jax.experiments._step.federated import fields, lateness, memory
+from bagua_jax.experiments._step.federated import field_flow, lateness, memory
 from bagua_jax.experiments._step.federated.roles import Role, Roles, find
 from bagua_jax.experiments._step.federated.round import Round
 from bagua_jax.experiments._step.needs import needs_of
@@ -32,7 +32,7 @@ def check(run: Run, task: Task, data: Feed, say: Callable[[str], None]) -> None:
     if not server.has_server(run):
         require_no_server_needed(whole, task)
         return
-    roles = fields.with_unread(find(whole, task), task)
+    roles = field_flow.with_unread(find(whole, task), task)
     source = stepping.Source(run, data, needs=needs_of(run, task))
     needed = memory.cohort_bytes(roles, checked_round(roles, task, source, Grid()))
     if needed >= _NOTED_BYTES:
@@ -89,7 +89,7 @@ def require_no_server_needed(run: Run, task: Task) -> None:
         return
     try:
         roles = find(run, task)
-        flow = fields.follow(roles, task)
+        flow = field_flow.follow(roles, task)
     except ConfigError:  # about sampling, or about a round of one step
         return
     for leaf in roles.leaves:

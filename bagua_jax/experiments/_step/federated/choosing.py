@@ -9,7 +9,7 @@ import jax
 from bagua_jax._internal.jaxprs.weighting import needs_weights
 from bagua_jax._internal.local_steps import Briefing
 from bagua_jax.experiments._step.federated.adapter import Adapter, with_client
-from bagua_jax.experiments._step.federated.fields import algorithm_of
+from bagua_jax.experiments._step.federated.field_flow import algorithm_of
 from bagua_jax.experiments._step.federated.method import STAND_INS, Method
 from bagua_jax.experiments._step.federated.parts import Tree
 from bagua_jax.experiments._step.federated.roles import Roles, split

@@ -13,7 +13,7 @@ from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax._internal.system import stopping
 from bagua_jax.experiments._jobs.supervise import beat
 from bagua_jax.experiments._step import devices, reports
-from bagua_jax.experiments._step.federated import versions
+from bagua_jax.experiments._step.federated import old_models
 from bagua_jax.experiments._step.federated.at_once import AtOnce
 from bagua_jax.experiments._step.federated.dealing import Dealer, Device
 from bagua_jax.experiments._step.federated.parts import Tree, merge, pick, row
@@ -23,8 +23,8 @@ from bagua_jax.experiments._step.federated.round import Handover, Jitted, Outcom
 from bagua_jax.experiments._step.sharing import Grid
 from bagua_jax.experiments._step.step import Inputs
 
-_with_newest = jax.jit(versions.with_newest, donate_argnums=0)
-_with_lag = jax.jit(versions.with_lag)
+_with_newest = jax.jit(old_models.with_newest, donate_argnums=0)
+_with_lag = jax.jit(old_models.with_lag)
 
 
 class Epochs:

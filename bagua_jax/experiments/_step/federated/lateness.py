@@ -1,4 +1,4 @@
-"""Refuse what :mod:`.versions` cannot give to a late client: more than an old model."""
+"""Refuse a method whose late clients need more than :mod:`.old_models` has."""
 
 from collections.abc import Callable
 
@@ -10,7 +10,7 @@ from bagua_jax._internal.workarounds import fusion
 from bagua_jax.experiments._config import ConfigError, names
 from bagua_jax.experiments._setup import building
 from bagua_jax.experiments._step import gradients, stepping
-from bagua_jax.experiments._step.federated import fields, moved
+from bagua_jax.experiments._step.federated import field_flow, moved
 from bagua_jax.experiments._step.federated.parts import Tree, row
 from bagua_jax.experiments._step.federated.roles import Role, Roles, split
 from bagua_jax.experiments._step.needs import AXIS, Needs
@@ -80,7 +80,7 @@ def _reads_first(function: Callable[..., Tree], first: Tree, *others: Tree) -> b
 def _of_own_method(roles: Roles, task: Task, needs: Needs) -> str:
     """Follow a shift of the model; it must cancel in all but the model itself."""
     run = roles.run
-    tx = fields.algorithm_of(run, task)
+    tx = field_flow.algorithm_of(run, task)
     leaves = jax.tree.leaves(split(run, task, roles.tree)[1])
     params = roles.shapes.params
 

@@ -14,7 +14,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, branches
-from bagua_jax.experiments._step.federated import versions
+from bagua_jax.experiments._step.federated import old_models
 from bagua_jax.experiments._step.federated.agreement import average, find_unequal
 from bagua_jax.experiments._step.federated.parts import Tree, pick
 from bagua_jax.experiments._step.federated.roles import Leaf, Role, Roles, RoundState
@@ -36,7 +36,7 @@ class Lockstep:
         mapped = workers.spmd(init, in_specs=P())
         return jax.jit(
             lambda *args: self.roles.arrange(mapped(*args))._replace(
-                versions=versions.empty(self.roles.run, self.roles.shapes.params)
+                versions=old_models.empty(self.roles.run, self.roles.shapes.params)
             ),
             out_shardings=self._shardings(workers)[0],
         )
@@ -69,10 +69,10 @@ class Lockstep:
 
             if (kept := state.versions) is not None:
                 newest, _ = roles.model(state)
-                kept = versions.with_newest(
+                kept = old_models.with_newest(
                     kept, newest, turn.batch.facts.job.target[0]
                 )
-                facts = versions.with_lag(kept, newest, turn.batch.facts)
+                facts = old_models.with_lag(kept, newest, turn.batch.facts)
                 turn = turn._replace(batch=turn.batch._replace(facts=facts))
                 state = state._replace(versions=None)
             cohort, numbers = mapped(roles.map(load, state.cohort), turn.batch, *more)

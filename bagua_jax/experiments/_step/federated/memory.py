@@ -6,7 +6,7 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import processes
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._step import devices
-from bagua_jax.experiments._step.federated import dealing, store, versions
+from bagua_jax.experiments._step.federated import dealing, old_models, store
 from bagua_jax.experiments._step.federated.parts import size_of
 from bagua_jax.experiments._step.federated.roles import Role, Roles
 from bagua_jax.experiments._step.federated.round import Round
@@ -61,10 +61,10 @@ def require_room(run: Run, roles: Roles, functions: Round | None) -> None:
             f"a participation of at most {max(1, run.taking * room // needed):,}, or "
             "more accelerators with where: devices."
         )
-    if (old := versions.slots(run) * size_of(roles.shapes.params)) > room - needed:
-        most = max(1, versions.slots(run) * (room - needed) // old)
+    if (old := old_models.slots(run) * size_of(roles.shapes.params)) > room - needed:
+        most = max(1, old_models.slots(run) * (room - needed) // old)
         raise ConfigError(
-            f"algorithms.{run.label}: the {versions.slots(run):,} old models of its "
+            f"algorithms.{run.label}: the {old_models.slots(run):,} old models of its "
             f"running clients need {old / 1e9:,.1f} GB on a device, which has "
             f"{(room - needed) / 1e9:,.1f} GB left. Use a participation of at most "
             f"{most:,}, or max_staleness: {most - 1} in wait."

@@ -9,7 +9,7 @@ from jax.typing import ArrayLike
 
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._setup import catalog
-from bagua_jax.experiments._step.federated import fields
+from bagua_jax.experiments._step.federated import field_flow
 from bagua_jax.experiments._step.federated.parts import is_key, size_of
 from bagua_jax.experiments._step.federated.roles import Leaf, Role, Roles, split
 from bagua_jax.experiments._step.needs import AXIS
@@ -45,7 +45,7 @@ def moved_fields(roles: Roles, task: Task) -> Moved:
     if all(leaf.is_counter for leaf in of_server):
         return Moved({}, {})
     try:
-        flow = fields.follow(roles, task)
+        flow = field_flow.follow(roles, task)
     except Exception as error:  # it may refuse a round of one step
         warn(f"{run.label}: the links leave out the fields of its state: {error}")
         return Moved({}, {})
@@ -81,7 +81,7 @@ def copies_of_params(roles: Roles, task: Task) -> dict[str, float]:
     """Find the leaves that ``init`` copies; copies of one parameter get one number."""
     shapes, structure = jax.tree.flatten(roles.shapes.params)
     numbers = [-3.0 - i for i in range(len(shapes))]
-    tx = fields.algorithm_of(roles.run, task)
+    tx = field_flow.algorithm_of(roles.run, task)
 
     def first_elements() -> list[ArrayLike]:
         params = [

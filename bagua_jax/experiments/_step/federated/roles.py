@@ -82,7 +82,7 @@ class RoundState(NamedTuple):
         server: parameters and model state at the start of the round; ``None`` if a
             round is one step.
         unequal: [] int32, what :mod:`.agreement` has found in the rounds so far.
-        versions: if clients can be late, the old models; see :mod:`.versions`.
+        versions: if clients can be late, the old models; see :mod:`.old_models`.
     """
 
     cohort: Tree

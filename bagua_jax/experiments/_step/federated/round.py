@@ -23,7 +23,7 @@ from bagua_jax._internal.local_steps import ClientFacts, true_model
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup import building
 from bagua_jax.experiments._step import gradients, reports
-from bagua_jax.experiments._step.federated import versions
+from bagua_jax.experiments._step.federated import old_models
 from bagua_jax.experiments._step.federated.adapter import Adapter
 from bagua_jax.experiments._step.federated.agreement import average, find_unequal
 from bagua_jax.experiments._step.federated.choosing import method_of, shape_of
@@ -217,7 +217,7 @@ class Round:
             kept: the old models of late clients, unless ``facts`` have their lags.
         """
         roles = self._roles
-        facts = versions.with_lag(kept, server.params, facts)
+        facts = old_models.with_lag(kept, server.params, facts)
 
         def last_step(handover: Handover, facts: ClientFacts, steps: jax.Array):
             state = merge(server, handover.state)

@@ -10,7 +10,7 @@ import jax
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup import server
 from bagua_jax.experiments._step import stepping
-from bagua_jax.experiments._step.federated import agreement, checks, fields
+from bagua_jax.experiments._step.federated import agreement, checks, field_flow
 from bagua_jax.experiments._step.federated.epochs import Epochs
 from bagua_jax.experiments._step.federated.lockstep import Lockstep
 from bagua_jax.experiments._step.federated.parts import Part, Tree, placed
@@ -39,7 +39,7 @@ def server_of(
         checks.require_no_server_needed(run, task)
         return None
     grid = grid or Grid()
-    roles = grid.once("roles", lambda: fields.with_unread(find(run, task), task))
+    roles = grid.once("roles", lambda: field_flow.with_unread(find(run, task), task))
     return Server(dataclasses.replace(roles, run=run), task, sources, grid)
 
 

@@ -4,7 +4,7 @@ import inspect
 import re
 
 from bagua_jax import compressors, topologies
-from bagua_jax.experiments._setup import formulas, kinds
+from bagua_jax.experiments._setup import argument_kinds, formulas
 
 _REGISTRIES = {"compressor": compressors.REGISTRY, "topology": topologies.REGISTRY}
 _NAME_ENDINGS = {"compressor": "compressor|codec", "topology": "topology|graph"}
@@ -33,7 +33,7 @@ def _likely_kind(parameter: inspect.Parameter, value: object) -> str:
 
 def advice(parameter: inspect.Parameter, value: object) -> str:
     """Return a sentence if a name stayed text because its argument has no type."""
-    if kinds.is_annotated(parameter) or kinds.of(parameter, value):
+    if argument_kinds.is_annotated(parameter) or argument_kinds.of(parameter, value):
         return ""
     listed = (kind for kind, known in _REGISTRIES.items() if str(value) in known)
     if not (kind := next(listed, _likely_kind(parameter, value))):

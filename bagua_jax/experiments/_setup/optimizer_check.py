@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from bagua_jax._internal.in_optax import taking_back
 from bagua_jax.experiments._config import ConfigError, Run, names
 from bagua_jax.experiments._config.waiting import NEVER
-from bagua_jax.experiments._setup import building, rounds
+from bagua_jax.experiments._setup import building, round_length
 from bagua_jax.experiments._setup.lookup import entry
 
 _VECTOR = jax.ShapeDtypeStruct((2,), jnp.float32)
@@ -20,7 +20,7 @@ def refuse(run: Run) -> None:
     if known.is_optimizer or not known.own_params or run.workers == 1:
         return
     # Such an algorithm has exchanged the whole model when the next round begins.
-    has_rounds = rounds.argument(known) in run.algorithm.arguments
+    has_rounds = round_length.argument(known) in run.algorithm.arguments
     ends_rounds = has_rounds and known.sampling is not None
     if (ends_rounds and run._resets_optimizer) or not _takes_back(run):
         return

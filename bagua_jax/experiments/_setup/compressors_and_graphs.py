@@ -7,7 +7,7 @@ from typing import Any
 from bagua_jax import compressors, topologies
 from bagua_jax.compressors import Compressor
 from bagua_jax.experiments._config import AlgorithmConfig, ConfigError, names, paths
-from bagua_jax.experiments._setup import links
+from bagua_jax.experiments._setup import by_speed
 from bagua_jax.topologies import Topology
 
 _MAX_ROUNDS = 256  # per step; each round of messages adds an operation to the program
@@ -66,11 +66,11 @@ def check_round_limit(graph: Topology, where: str) -> None:
 
 def build_by_speed(
     written: Any, where: str, algorithm: AlgorithmConfig
-) -> links.BySpeed:
+) -> by_speed.BySpeed:
     if "topology" not in algorithm.arguments:
         raise ConfigError(
             f"{where}: by_speed needs links between neighbours, and {algorithm.name} "
             "has no topology. Use one ratio, such as topk(0.01)."
         )
-    known = {"by_speed": links.by_speed}
-    return names.build(written, known, "compressor", where, links.BySpeed)
+    known = {"by_speed": by_speed.by_speed}
+    return names.build(written, known, "compressor", where, by_speed.BySpeed)

@@ -26,7 +26,7 @@ from bagua_jax.experiments._config.arguments import Arguments
 from bagua_jax.experiments._config.methods import WaitingAlgorithm
 from bagua_jax.experiments._config.mistakes import together
 from bagua_jax.experiments._config.types import fields_of_call
-from bagua_jax.experiments._setup import formulas, kinds, resetting
+from bagua_jax.experiments._setup import argument_kinds, formulas, resetting
 from bagua_jax.experiments._setup.lookup import entry, parameters, uses_optimizer
 from bagua_jax.topologies import Topology
 
@@ -48,7 +48,7 @@ def resolve_algorithm(
 
     def checked(name: str, value: Any) -> Any:
         path = f"{where}.{name}"
-        kind = kinds.of(known[name], value)
+        kind = argument_kinds.of(known[name], value)
         if kind == "whole formula":  # it shapes the program, so it is needed now
             computed[value] = _whole_number(value, config, path)
             value = computed[value]

@@ -8,7 +8,7 @@ import numpy as np
 from bagua_jax._internal.old_versions.runs import documents
 from bagua_jax.experiments._costs import origins as _origins
 from bagua_jax.experiments._costs import timetable
-from bagua_jax.experiments._costs.base import FROM_FILE, Stored, Total
+from bagua_jax.experiments._costs.finished_run import FROM_FILE, Stored, Total
 
 
 def are_steps(run: Stored) -> bool:

@@ -12,7 +12,7 @@ from bagua_jax import wire
 from bagua_jax._internal.old_versions.runs import documents
 from bagua_jax.experiments._config import Conditions, Run
 from bagua_jax.experiments._costs import timetable
-from bagua_jax.experiments._costs.base import PHASES, Total
+from bagua_jax.experiments._costs.finished_run import PHASES, Total
 
 Summary = Mapping[str, Any]
 

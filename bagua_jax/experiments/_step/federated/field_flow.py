@@ -16,7 +16,7 @@ from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax._internal.local_steps import Briefing, ClientFacts
 from bagua_jax._internal.workarounds import fusion
 from bagua_jax.experiments._config import Run, names
-from bagua_jax.experiments._setup import catalog, rounds
+from bagua_jax.experiments._setup import catalog, round_length
 from bagua_jax.experiments._step.federated.parts import Tree
 from bagua_jax.experiments._step.federated.roles import Role, Roles, split
 from bagua_jax.experiments._step.needs import AXIS
@@ -50,7 +50,7 @@ def algorithm_of(
     run: Run, task: Task, steps: int = 1
 ) -> optax.GradientTransformationExtraArgs:
     """Build a run's algorithm with rounds of so many steps."""
-    run = rounds.with_steps(run, catalog.entry(run.algorithm.name), steps)
+    run = round_length.with_steps(run, catalog.entry(run.algorithm.name), steps)
     with warnings.catch_warnings(action="ignore"):  # the run has shown them
         return accepting(catalog.relaxation(run, AXIS, None, task.stacks()))
 

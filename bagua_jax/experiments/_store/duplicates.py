@@ -25,15 +25,15 @@ def of(run: Run) -> list[Run]:
         ending = run.folder.name.removeprefix(run.label)
         places = [] if places else [*top.glob(f"*{ending}")]
     places.sort(key=lambda place: (len(place.name), place.name), reverse=True)
-    twins = []
+    found = []
     for place in places:
         with contextlib.suppress(ConfigError, RunError, OSError):
             stored = folders.read_run(place)
             is_same = stored and stored_configs.are_same(stored.run, run)
             # A run without digests would pass as unchanged.
             if stored and is_same and documents.has_digests(place):
-                twins.append(stored.run)
-    return twins
+                found.append(stored.run)
+    return found
 
 
 def has_progress(folder: Path) -> bool:
@@ -42,18 +42,18 @@ def has_progress(folder: Path) -> bool:
     return bool(is_saved or (folder / SUMMARY).exists() or any(folder.glob("saved-*")))
 
 
-def copy(twin: Run, run: Run) -> None:
-    """Give a run the progress of a twin, and move its own to ``replaced``.
+def copy(duplicate: Run, run: Run) -> None:
+    """Give a run the progress of a duplicate, and move its own to ``replaced``.
 
     The order of the files leaves a sound run if the process is killed.
 
     Raises:
-        RunError: if one of the folders is in use, or the twin's summary is damaged.
+        RunError: if one of the folders is in use, or the summary is damaged.
     """
-    source, target = twin.folder, run.folder
+    source, target = duplicate.folder, run.folder
     with folders.locked(source), folders.locked(target):
-        summary = integrity.read_document(source / SUMMARY, twin.key)
-        folders.opened(run.stored_in(target, twin.key), overwrite=True)
+        summary = integrity.read_document(source / SUMMARY, duplicate.key)
+        folders.opened(run.stored_in(target, duplicate.key), overwrite=True)
         names = [path.name for path in source.glob("[a-z]*.json")]
         names += ["log.txt", METRICS, TIMING]
         names += [f"{COPIES}/{METRICS}", f"{COPIES}/{TIMING}"]
@@ -67,7 +67,9 @@ def copy(twin: Run, run: Run) -> None:
             durable.replace(partial, target / "checkpoints")
         if summary:
             value = summary.value | {"label": run.label}
-            integrity.write_document(target / SUMMARY, value, twin.key, summary.marks)
+            integrity.write_document(
+                target / SUMMARY, value, duplicate.key, summary.marks
+            )
 
 
 def respell(run: Run) -> None:
@@ -92,7 +94,7 @@ def respell(run: Run) -> None:
                 value = summary.value | {"label": run.label}
                 integrity.write_document(path, value, run.key, summary.marks)
     # Some systems ignore a rename that changes only the case. If the process is killed
-    # in between, the folder is found as a twin.
+    # in between, the folder is found as a duplicate.
     between = top / f"renamed-{os.getpid()}-{name}"
     durable.rename(run.folder, between)
     durable.rename(between, top / name)

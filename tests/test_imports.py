@@ -207,10 +207,11 @@ def test_imports_between_the_folders_of_experiments_point_down():
 
 
 def test_the_clock_has_one_door_to_the_costs():
-    costs = "bagua_jax.experiments._costs"
-    clock = [m for m in MODULES if m.startswith("bagua_jax.experiments._costs.clock")]
-    used = {name for m in clock for _, name in _uses_of(m) if name.startswith(costs)}
-    assert used == {f"{costs}.counted.Costs"}
+    costs = "bagua_jax.experiments._costs."
+    clock = f"{costs}clock."
+    modules = [m for m in MODULES if f"{m}.".startswith(clock)]
+    used = {name for m in modules for _, name in _uses_of(m) if name.startswith(costs)}
+    assert {x for x in used if not x.startswith(clock)} == {f"{costs}counted.Costs"}
 
 
 @pytest.mark.parametrize(

@@ -199,7 +199,7 @@ def _runs_of(config: ExperimentConfig, noted: Noted) -> tuple[Run, ...]:
 def _check_and_list_runs(command: RunCommand) -> int:
     """Check config and flags, and list the run folders."""
     from bagua_jax.experiments import tasks
-    from bagua_jax.experiments._reuse import decisions
+    from bagua_jax.experiments._reuse import questions
     from bagua_jax.experiments._store import folders
     from bagua_jax.experiments._train import checks
 
@@ -213,7 +213,7 @@ def _check_and_list_runs(command: RunCommand) -> int:
         elif not names.is_own(config.task):
             tasks.load(config.task)
     for run in map(folders.find, runs):
-        state = decisions.state(run, overwrite=command.overwrite, reuse=command.reuse)
+        state = questions.state(run, overwrite=command.overwrite, reuse=command.reuse)
         console.print(f"{run.folder}: {state}", soft_wrap=True)
     return 0
 

@@ -27,10 +27,10 @@ from bagua_jax import Workers, processes, resize
 from bagua_jax._internal import warning
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.old_versions.runs import checkpoints, documents
-from bagua_jax.experiments._config import Run, keywords
+from bagua_jax.experiments._config import Run, keywords, paths
 from bagua_jax.experiments._reuse import inherited, sources
 from bagua_jax.experiments._setup import building, catalog, optimizers, server
-from bagua_jax.experiments._setup.data import inputs
+from bagua_jax.experiments._setup.data import inputs, split_seed
 from bagua_jax.experiments._step import devices, float64
 from bagua_jax.experiments._step.federated import (
     Population,
@@ -42,15 +42,19 @@ from bagua_jax.experiments._store import (
     checkpoint,
     folders,
     integrity,
+    old_names,
     origin,
-    splits,
     stored_configs,
 )
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
 from bagua_jax.experiments.tasks import Task, _fingerprint
 from bagua_jax.saving import difference, from_arrays, to_arrays
 
-folder_of = splits.ancestor_of
+
+def folder_of(run: Run) -> Path | None:
+    """Return the folder that ``start_from`` or ``resume_from`` names, if any."""
+    written = run.start_from or run.resume_from
+    return old_names.resolve(Path(paths.expand(written))) if written else None
 
 
 class Ancestor(NamedTuple):
@@ -133,8 +137,15 @@ def _write_record(run: Run, ancestor: Ancestor) -> int:
     if run.resume_from:
         _check_the_rate(run, source, counter)
     record = {"ancestors": ancestors, "counter": counter, "mark": mark}
-    record[splits.SEED] = splits.seed_of(run)
-    integrity.write_document(run.folder / splits.ANCESTRY, record, run.key)
+    record[split_seed.SEED] = seed = split_seed.seed_of(run)
+    is_new = not (run.folder / split_seed.ANCESTRY).exists()
+    if is_new and seed != split_seed.of_stored(source):
+        raise RunError(
+            f"{_field_name(run)}: the seed in {ancestor.folder / 'config.yaml'} was "
+            "altered, so the run would split its data in another way. Replace that "
+            "file by the one in the folder `copies` next to it."
+        )
+    integrity.write_document(run.folder / split_seed.ANCESTRY, record, run.key)
     return ancestor.step
 
 
@@ -155,7 +166,7 @@ def changes(run: Run) -> str:
     folder = folder_of(run)
     if folder is None:
         return ""
-    record = integrity.glance(run.folder / splits.ANCESTRY)
+    record = integrity.glance(run.folder / split_seed.ANCESTRY)
     if not (mark := record.get("mark")):
         return ""
     if _mark(folder, record["ancestors"][-1]["step"]) == mark:
@@ -593,7 +604,7 @@ def read(folder: Path, name: str) -> list[dict[str, Any]]:
 
 def _record(folder: Path, name: str) -> dict[str, Any]:
     try:
-        found = integrity.read_document(folder / splits.ANCESTRY, name)
+        found = integrity.read_document(folder / split_seed.ANCESTRY, name)
     except RunError as error:
         raise RunError(f"{error}. {AGAIN}") from None
     return found.value if found else {}

@@ -118,29 +118,6 @@ def is_requeued(now: Present) -> bool:
     return slurm.has_opened(now.run.folder) and not now.is_later_call()
 
 
-def state(run: Run, *, overwrite: bool, reuse: bool) -> str:
-    """Say what a command would find, for ``--check``; nothing is written."""
-    from bagua_jax.experiments._reuse import questions  # it imports this module
-
-    if overwrite:
-        return "to run"
-    try:
-        now = verdicts.present(run)
-        verdict = judge(run, now)
-        duplicate = duplicate_of(now, verdict, reuse=reuse)
-        if not reuse and (reason := questions.of(run)):
-            return f"needs --reuse or --overwrite: {reason}"
-    except (ConfigError, RunError) as error:
-        return f"cannot be compared here: {error}"
-    word = "finished" if ((duplicate or run).folder / SUMMARY).exists() else "to run"
-    if duplicate:
-        return f"{word}, from {duplicate.folder}"
-    is_kept = verdict.can_be_kept and (reuse or is_requeued(now))
-    if verdict.is_outdated and not is_kept:
-        return f"to run again: {verdict}{_details(verdict)}"
-    return word if verdict.is_same else f"{word}, although {verdict}"
-
-
 def must_start_again(
     run: Run,
     say: Callable[[str], None],
@@ -177,10 +154,10 @@ def must_start_again(
     reuse = reuse or (verdict.is_outdated and is_requeued(now))
     reuse = reuse and verdict.can_be_kept
     if verdict.is_outdated and reuse:
-        details = _details(verdict) if verdict.parts else ""
+        details = verdict.details if verdict.parts else ""
         say(f"{verdict} after the run began; the run is kept{details}")
     elif verdict.is_outdated:
-        say(f"{verdict}, so the run starts again{_details(verdict)}")
+        say(f"{verdict}, so the run starts again{verdict.details}")
         undo = "undo the change, or " if takes_duplicate and verdict.is_certain else ""
         if verdict.can_be_kept:
             say(f"to get the old run back, {undo}move it back and use --reuse")
@@ -189,15 +166,6 @@ def must_start_again(
     elif verdict.is_same and verdict.obstacle:
         say(f"only its files and data were compared, because {verdict.obstacle}")
     return verdict.is_outdated and not reuse
-
-
-def _details(verdict: Verdict) -> str:
-    details = [verdict.obstacle] if verdict.obstacle else []
-    if verdict.files and verdict.parts and not verdict.obstacle:
-        details = [f"{verdict.named_parts} changed"]
-    if not verdict.is_certain:
-        details.append("--reuse keeps it")
-    return f" ({'; '.join(details)})" if details else ""
 
 
 # --- when a run is open ---

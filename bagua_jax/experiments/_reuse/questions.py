@@ -100,6 +100,27 @@ def _begins(now: Present, is_repeated: bool) -> bool:
     return judge(run, now).is_outdated and not decisions.is_requeued(now)
 
 
+def state(run: Run, *, overwrite: bool, reuse: bool) -> str:
+    """Say what a command would find, for ``--check``; nothing is written."""
+    if overwrite:
+        return "to run"
+    try:
+        now = verdicts.present(run)
+        verdict = judge(run, now)
+        duplicate = decisions.duplicate_of(now, verdict, reuse=reuse)
+        if not reuse and (reason := of(run)):
+            return f"needs --reuse or --overwrite: {reason}"
+    except (ConfigError, RunError) as error:
+        return f"cannot be compared here: {error}"
+    word = "finished" if ((duplicate or run).folder / SUMMARY).exists() else "to run"
+    if duplicate:
+        return f"{word}, from {duplicate.folder}"
+    is_kept = verdict.can_be_kept and (reuse or decisions.is_requeued(now))
+    if verdict.is_outdated and not is_kept:
+        return f"to run again: {verdict}{verdict.details}"
+    return word if verdict.is_same else f"{word}, although {verdict}"
+
+
 def of(run: Run) -> str:
     """Say why a stored run needs a decision; empty if it needs none."""
     return _reason(verdicts.present(run), reuse=False, takes_duplicate=True)

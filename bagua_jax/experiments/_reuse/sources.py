@@ -21,7 +21,7 @@ from bagua_jax.experiments._config import paths as _paths
 from bagua_jax.experiments._digests import code as _code
 from bagua_jax.experiments._digests import files as _digests
 from bagua_jax.experiments._digests.files import Digests, Files
-from bagua_jax.experiments._setup.data import inputs, precision
+from bagua_jax.experiments._setup.data import inputs, precision, split_seed
 from bagua_jax.experiments._store import integrity
 from bagua_jax.experiments._store.origin import Origin
 from bagua_jax.experiments._store.traces import Trace
@@ -78,7 +78,7 @@ def _relative(digests: Digests) -> Digests:
 
 def files_of(run: Run, task: Task) -> Files:
     """Return the files that a task opens to make the data of a run."""
-    seed = inputs.seed_of(run)
+    seed = split_seed.seed_of(run)
     key = run.task, task, seed, run.workers
     if _files_read.of(*key) is None:
         inputs.of(run, task)

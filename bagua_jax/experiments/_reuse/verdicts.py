@@ -25,7 +25,7 @@ from bagua_jax.experiments._digests import caches, code
 from bagua_jax.experiments._digests.files import Digests
 from bagua_jax.experiments._jobs import slurm
 from bagua_jax.experiments._reuse import ancestry, sources, traced
-from bagua_jax.experiments._setup.data import inputs
+from bagua_jax.experiments._setup.data import inputs, split_seed
 from bagua_jax.experiments._setup.data.inputs import Inputs
 from bagua_jax.experiments._step import float64
 from bagua_jax.experiments._store import folders, integrity, origin
@@ -79,6 +79,16 @@ class Verdict:
     def named_parts(self) -> str:
         """The parts in words, such as ``the task and the data``."""
         return " and ".join(f"the {part}" for part in self.parts)
+
+    @property
+    def details(self) -> str:
+        """Further words in parentheses, to follow the verdict in a sentence."""
+        details = [self.obstacle] if self.obstacle else []
+        if self.files and self.parts and not self.obstacle:
+            details = [f"{self.named_parts} changed"]
+        if not self.is_certain:
+            details.append("--reuse keeps it")
+        return f" ({'; '.join(details)})" if details else ""
 
     def __str__(self) -> str:
         if self.is_certain:
@@ -176,7 +186,7 @@ class Present:
             task = tasks.load(run.task)
             for _ in range(2):  # the task may hold a seeded generator
                 task = task._replace(init=functools.partial(task.init))
-                data = tasks.data_of(task, inputs.seed_of(run), run.workers)
+                data = tasks.data_of(task, split_seed.seed_of(run), run.workers)
                 drawn |= traced.of(run, task, data).unequal(trace)
                 if {*map(_fingerprint.of, (made.data, data))} != {made.fingerprint}:
                     drawn.add("data")  # the digest leaves out the rows of a loader
@@ -187,7 +197,7 @@ def present(run: Run, given: Inputs | None = None) -> Present:
     """Return one object for a run throughout a command, so that it is judged once."""
     if given or not caches.is_in_a_command():
         return Present(run, given)
-    key = run.folder, run.key, run.label, repr(run.identity), inputs.seed_of(run)
+    key = run.folder, run.key, run.label, repr(run.identity), split_seed.seed_of(run)
     return _presents.setdefault(key, Present(run))
 
 

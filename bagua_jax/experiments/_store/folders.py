@@ -498,7 +498,6 @@ class RunFolder:
 
     def drop_earlier_defaults(self) -> None:
         """Move a run with earlier defaults to ``replaced``, and turn to today's run."""
-        from bagua_jax.experiments._costs import clock
         from bagua_jax.experiments._store import stored_configs
 
         if self.run._asked is None:
@@ -513,7 +512,7 @@ class RunFolder:
             f"{self.run.label}: moved the earlier run in {self.path} to {aside}",
             soft_wrap=True,
         )
-        self.run = clock.timed(stored_configs.as_new(self.run))
+        self.run = stored_configs.as_new(self.run)
         self.path = self.run.folder
 
     def enter(

@@ -1,8 +1,6 @@
 """Find the folder of a run by the name that another version gives to it."""
 
 import contextlib
-import glob
-import re
 from pathlib import Path
 
 from bagua_jax._internal.old_versions.runs import names
@@ -12,15 +10,7 @@ from bagua_jax.experiments.config.messages import ConfigError, RunError
 
 def resolve(path: Path) -> Path:
     """Return the path, or if it is missing, that of the same run or of its file."""
-    for folder in path, path.parent:
-        parts = re.fullmatch(r"(.+)-[0-9a-f]{8}-(s\d+)", folder.name)
-        if parts is None or folder.exists():
-            continue
-        pattern = f"{glob.escape(parts[1])}-????????-{parts[2]}"
-        for other in sorted(folder.parent.glob(pattern)):
-            if folder.name in _names_of(other):
-                return other / path.relative_to(folder)
-    return path
+    return names.resolve(path, _names_of)
 
 
 def _names_of(folder: Path) -> list[str]:

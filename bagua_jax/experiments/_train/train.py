@@ -145,6 +145,7 @@ def _open(
     overwrite = processes.from_first(starts_again, RunError)
     if overwrite:
         folder.drop_earlier_defaults()
+        folder.run = clock.timed(folder.run)
     if copies:
         summary = copies.open(folder, stack, overwrite=overwrite)
     else:

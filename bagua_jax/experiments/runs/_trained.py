@@ -23,7 +23,8 @@ from jax.tree_util import keystr
 from bagua_jax._internal.old_versions.runs import format_1
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import Run
-from bagua_jax.experiments._store import checkpoint, encodings, sealing, splits
+from bagua_jax.experiments._setup.data import split_seed
+from bagua_jax.experiments._store import checkpoint, encodings, sealing
 from bagua_jax.experiments._store.checkpoint import Arrays
 from bagua_jax.experiments._train.asynchronous import results
 from bagua_jax.experiments.config.messages import RunError
@@ -91,7 +92,7 @@ class Trained:
     def _encoding_from_file(self, kind: str) -> Encoding | None:
         """Read the data again, for a run that has not stored its encoding."""
         task = self._task()
-        data = task.data(splits.seed_of(self.run), self.run.workers)
+        data = task.data(split_seed.seed_of(self.run), self.run.workers)
         with contextlib.suppress(TypeError, ValueError):  # it has other columns
             loss = task.metrics(self.tree(0), data.test, self.tree(1))["loss"]
             if np.isclose(loss, self.summary["eval/loss"], rtol=1e-3):

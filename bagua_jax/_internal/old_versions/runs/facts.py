@@ -13,8 +13,10 @@ a name in :data:`DERIVED`          the result of that function
 """
 
 import functools
+import json
 import math
 import re
+import zipfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -192,14 +194,18 @@ def has_phases(run: Facts) -> bool:
 @_derived
 def saved_arrays(run: Facts) -> str:
     """A line such as ``.params['w'] float32`` for each array of a checkpoint."""
-    from bagua_jax.processes import shard_files  # --help must not import JAX
+    import numpy as np  # --help must not wait for it
 
-    saved = max(run.folder.glob("checkpoints/*/*/0-of-*.npz"), default=None)
+    first = max(run.folder.glob("checkpoints/*/*/0-of-*.npz"), default=None)
+    dtypes = {}
     try:
-        found = shard_files.find(saved.parent) if saved else {}
-    except (OSError, ValueError):  # whoever reads the checkpoint reports that
-        return ""
-    return "".join(f"{path} {x.dtype}\n" for path, x in found.items())
+        for file in sorted(first.parent.glob("*-of-*.npz")) if first else ():
+            with np.load(file) as arrays:
+                index = json.loads(str(arrays["index"]))
+            dtypes |= {entry["name"]: entry["dtype"] for entry in index}
+    except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile):
+        return ""  # whoever reads the checkpoint reports that
+    return "".join(f"{name} {dtype}\n" for name, dtype in dtypes.items())
 
 
 # --- the user's files, as seen from the working directory ---

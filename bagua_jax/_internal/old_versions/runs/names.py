@@ -1,9 +1,14 @@
 """The names that released versions have given to the folder of a run."""
 
+import glob
 import hashlib
 import json
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
 from typing import Any
+
+FOLDER = re.compile(r"(?P<label>.+)-[0-9a-f]{8}-s(?P<seed>\d+)")
 
 # The algorithms in which released versions hash an unset argument. Add none.
 _SINCE_0_8 = {
@@ -67,3 +72,19 @@ def of_all_versions(label: str, identity: Mapping[str, Any]) -> dict[str, str]:
     """Return the key of a run's records by each name that its folder may have."""
     versions = _without_unset(identity, _SINCE_0_8), hashed(identity)
     return {folder_name(label, facts): key_of(facts) for facts in versions}
+
+
+def resolve(path: Path, names_of: Callable[[Path], Collection[str]]) -> Path:
+    """Return the path, or if it is missing, that of the same run or of its file.
+
+    ``names_of`` returns all names that the run in a folder may have.
+    """
+    for folder in path, path.parent:
+        parts = FOLDER.fullmatch(folder.name)
+        if parts is None or folder.exists():
+            continue
+        pattern = f"{glob.escape(parts['label'])}-????????-s{parts['seed']}"
+        for other in sorted(folder.parent.glob(pattern)):
+            if folder.name in names_of(other):
+                return other / path.relative_to(folder)
+    return path

@@ -136,10 +136,10 @@ def print_verdicts(
     runs: Sequence[Run], console, *, overwrite: bool, reuse: bool
 ) -> None:
     """Say what the sweep would do with each run, for --check."""
-    from bagua_jax.experiments._reuse import decisions
+    from bagua_jax.experiments._reuse import questions
 
     states = {
-        run.folder: decisions.state(run, overwrite=overwrite, reuse=reuse)
+        run.folder: questions.state(run, overwrite=overwrite, reuse=reuse)
         for run in sorted(runs, key=_by_data)
     }
     for folder, name in display_names(runs).items():

@@ -19,6 +19,7 @@ from bagua_jax.experiments._config import Conditions, names, paths
 from bagua_jax.experiments._config.strict_yaml import read_call_text
 from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._setup.data import precision
+from bagua_jax.experiments._setup.data.split_seed import seed_of
 from bagua_jax.experiments._setup.data.task_versions import Versions
 from bagua_jax.experiments.tasks import Data, Task, _fingerprint
 
@@ -87,15 +88,6 @@ def task_of(config: Conditions) -> Task:
     if caches.is_in_a_command():
         _tasks[config.task, precision.is_wide(config)] = task
     return task
-
-
-def seed_of(config: Conditions) -> int:
-    """Return the seed of a run's data, which is its ancestor's if it has one."""
-    if not (config.start_from or config.resume_from):
-        return config.seed
-    from bagua_jax.experiments._store import splits  # it reads stored runs
-
-    return splits.seed_of(config)
 
 
 def data_of(config: Conditions, task: Task | None = None) -> Data:

@@ -8,7 +8,7 @@ import gc
 import sys
 
 import bagua_jax
-from bagua_jax._internal.system import extras
+from bagua_jax._internal.system import extras, machine
 from bagua_jax.experiments._cli.lifecycle import fast_exit
 from bagua_jax.experiments._cli.shared import terminal
 
@@ -24,6 +24,7 @@ def main() -> int:
     if sys.argv[1:] == ["--version"]:
         print(f"bagua-jax {bagua_jax.__version__}")
         return 0
+    machine.keep_freed_memory()  # not in cli.main, which a notebook may call
     # Run the garbage collector less often, because imports and tracing create many
     # long-lived objects.
     gc.set_threshold(50_000)

@@ -78,7 +78,7 @@ def test_training_starts_without_the_imports_of_the_report(tmp_path, name):
     code = (
         "import sys\n"
         "from bagua_jax.experiments import cli\n"
-        "from bagua_jax.experiments.runs import train\n"
+        "from bagua_jax.experiments._train import train\n"
         "slow = {'scipy', 'matplotlib', 'sklearn', 'flax', 'bagua_jax.asynchrony'}\n"
         "train.execute = lambda *_, **__: sys.exit(print(slow & set(sys.modules)))\n"
         f"cli.main(['run', '{name}'])\n"

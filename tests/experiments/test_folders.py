@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from bagua_jax.experiments._store import integrity
+from bagua_jax.experiments._store import folders, integrity
 from bagua_jax.experiments._train.asynchronous.records import Recorder
 
 
@@ -116,12 +116,25 @@ def test_a_summary_lost_to_a_full_disk_is_written_by_the_next_command(lab, monke
     assert lab.summary()["steps"] == 12
 
 
+def test_a_failure_is_on_record_until_the_next_attempt_begins(lab, monkeypatch):
+    with monkeypatch.context() as broken:
+        broken.setattr(folders.RunFolder, "finish", lambda *args: 1 / 0)
+        assert lab.run()[0] == 1
+    folder = lab.folder()
+    reason = folders.failure_of(folder)
+    assert reason and reason.startswith("ZeroDivisionError: division by zero")
+    with folders.locked(folder):  # the second command fails, and not the run
+        assert "another process is working" in lab.run()[2]
+    assert folders.failure_of(folder) == reason
+    assert lab.run()[0] == 0 and folders.failure_of(folder) is None
+
+
 def test_two_commands_cannot_use_one_folder_at_once(lab):
     """The second command is rejected at once, changes nothing, and can run later."""
     assert lab.run()[0] == 0
     folder = lab.folder()
     before = {p: p.read_bytes() for p in folder.rglob("*") if p.is_file()}
-    program = "import sys, pathlib; from bagua_jax.experiments.runs import folders\n"
+    program = "import sys, pathlib; from bagua_jax.experiments._store import folders\n"
     program += "with folders.locked(pathlib.Path(sys.argv[1])): print(), input()"
     with subprocess.Popen(
         [sys.executable, "-uc", program, str(folder)],

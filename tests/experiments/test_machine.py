@@ -17,7 +17,7 @@ import resource
 import sys
 import threading
 import numpy as np
-from bagua_jax.experiments.runs import machine
+from bagua_jax._internal.system import machine
 
 def faults():
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt

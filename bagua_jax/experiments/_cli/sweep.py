@@ -246,12 +246,7 @@ def execute(command: SweepCommand) -> base.Outcome:
         words = ["sweep", str(written), *_flags_of_parts(command)]
         each = max(run.workers for run in runs) if widest.where == "devices" else 1
         seats = devices.divide("sweep", command.processes, each)
-        sweep_runs.train_in_processes(words, seats, runs, folder, console)
-        failures = [
-            RunError(f"{run.folder.name}: see its log.txt")
-            for run in runs
-            if not (run.folder / SUMMARY).exists()
-        ]
+        failures = sweep_runs.train_in_processes(words, seats, runs, folder, console)
     if len(failures) < len(runs):
         tables.write(config, grid, runs, console, command.better)
     return _outcome([*found.values()], failures)

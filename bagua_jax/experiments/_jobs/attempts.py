@@ -141,14 +141,14 @@ def _begin(runs: Sequence[Run]) -> bool:
     elif group not in journal.dropped:
         _append("trains", str(step), *group)
         return True
-    reason = (
+    error = RunError(
         f"the process was killed twice, last by signal {kills[-1][1]}. If it ran out "
         "of memory, use smaller batches, or ask for more with sbatch's option mem."
     )
     if len(places) == 1:  # the runs of a larger program are now tried separately
         places[0].mkdir(parents=True, exist_ok=True)
-        folders.log(places[0], f"failed: {reason}")
-    raise RunError(reason)
+        folders.note_failure(places[0], error)
+    raise error
 
 
 def saved_step(folder: Path) -> int:

@@ -9,7 +9,8 @@
         timing.jsonl      measured seconds of each group of steps
         copies/           second copies of the config and the records, for repairs
         checkpoints/      the newest few, by step
-        log.txt           messages with their times
+        log.txt           messages with their times, for people
+        .failure          why the last attempt failed, until the next one begins
         summary.json      final numbers; written last, so it marks a finished run
     runs/<experiment>/replaced/
         ...               folders of runs that `--overwrite` started again
@@ -17,7 +18,7 @@
 The config identifies the run in a folder. The hash in the folder's name only makes
 names unique; :mod:`.old_names` resolves those of other versions.
 
-All files but environment.json and log.txt have checksums:
+All files but environment.json, log.txt and .failure have checksums:
 :mod:`bagua_jax.experiments._store.integrity`.
 """
 
@@ -30,6 +31,7 @@ import re
 import sys
 import tempfile
 import time
+import traceback
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -52,7 +54,12 @@ from bagua_jax.experiments._store.integrity import (
     Mark,
     Newer,
 )
-from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
+from bagua_jax.experiments.config.messages import (
+    AGAIN,
+    ConfigError,
+    RunError,
+    describe_exception,
+)
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -429,6 +436,10 @@ def put_aside(path: Path) -> Path:
     return aside
 
 
+class InUse(RunError):
+    """Another process holds the lock of a run's folder."""
+
+
 @contextlib.contextmanager
 def locked(folder: Path) -> Iterator[None]:
     """Lock a run folder against other processes.
@@ -436,7 +447,7 @@ def locked(folder: Path) -> Iterator[None]:
     The lock ends with the process. If the system has no locks, this only warns.
 
     Raises:
-        RunError: if another process holds the lock.
+        InUse: if another process holds the lock.
     """
     nfs.refresh(folder)
     durable.make_folders(folder)
@@ -445,7 +456,7 @@ def locked(folder: Path) -> Iterator[None]:
             risk = "Do not start the same run twice at the same time."
             locks.lock(file, wait=False, risk=risk)
         except BlockingIOError:
-            raise RunError(
+            raise InUse(
                 f"another process is working in {folder}. Wait until it has ended, or "
                 "choose another folder with --output."
             ) from None
@@ -462,6 +473,40 @@ def log(folder: Path, message: str) -> None:
     """Append a line with the time to the run's log.txt."""
     with open(folder / "log.txt", "a", encoding="utf-8") as file:
         file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {redaction.hide(message)}\n")
+
+
+# --- failures, for other processes and jobs ---
+
+_FAILURE = ".failure"
+
+
+def note_failure(folder: Path, error: Exception, *, is_of_run: bool = True) -> None:
+    """Log an error and store it for :func:`failure_of`, unless the disk is full.
+
+    Args:
+        folder: folder of the run. If it is missing, nothing is written.
+        error: the error. One from the user's code is logged with its traceback.
+        is_of_run: if false, the error is only logged.
+    """
+    if isinstance(error, ConfigError | RunError | OSError):
+        reason = details = str(error)
+    else:
+        reason = describe_exception(error)
+        details = "".join(traceback.format_exception(error))
+    with contextlib.suppress(OSError):
+        log(folder, f"failed: {details}")
+        if is_of_run and not (folder / SUMMARY).exists():
+            write_json(folder / _FAILURE, {"reason": redaction.hide(reason)})
+
+
+def failure_of(folder: Path) -> str | None:
+    """Return why the last attempt at a run failed; ``None`` if none has said so."""
+    return integrity.glance(folder / _FAILURE).get("reason")
+
+
+def forget_failure(folder: Path) -> None:
+    """Delete the record of a failure, because another attempt begins."""
+    (folder / _FAILURE).unlink(missing_ok=True)
 
 
 # --- the folder of a run in progress ---
@@ -531,6 +576,7 @@ class RunFolder:
         if summary is None:
             by = "bagua-jax {version}, format {format}".format(**formats.stamp())
             log(self.path, f"starts: {' '.join(sys.argv)} ({by})")
+            forget_failure(self.path)
         return summary
 
     def say(self, message: str) -> None:
@@ -539,11 +585,14 @@ class RunFolder:
             log(self.path, message)
         self._console.print(f"{self.run.label}: {message}", soft_wrap=True)
 
-    def failed(self, text: str) -> None:
-        """Log why the run failed, in every process, unless the disk is full."""
+    def failed(self, error: Exception) -> None:
+        """Record why the run failed, in every process."""
         nfs.refresh(self.path)
-        with contextlib.suppress(OSError):
-            log(self.path, f"failed: {text}")
+        # Only the first process knows the cause of an error that it has shared.
+        is_copy = type(error) is RunError and not bagua_jax.processes.is_first()
+        # If the folder is in use, a second command has failed, and not the run.
+        is_in_use = isinstance(error, InUse) or isinstance(error.__cause__, InUse)
+        note_failure(self.path, error, is_of_run=not (is_copy or is_in_use))
 
     @functools.cached_property
     def _old_records(self) -> dict[str, integrity.Records]:

@@ -1,7 +1,6 @@
 """Train a run in its folder, or read its result if it has finished before."""
 
 import contextlib
-import traceback
 from collections.abc import Sequence
 from typing import Any
 
@@ -103,15 +102,15 @@ def execute(
     except CannotShare:
         raise
     except (ConfigError, RunError) as error:
-        folder.failed(str(error))
+        folder.failed(error)
         raise
     except OSError as error:
-        folder.failed(str(error))
+        folder.failed(error)
         raise (Stopped if several else RunError)(str(error)) from error
     except Exception as error:  # raised by the code of the task or the algorithm
         if copies and copies.line:  # the elastic supervisor checks for dead peers
             raise
-        folder.failed(traceback.format_exc())
+        folder.failed(error)
         where = f"The traceback is in {folder.path / 'log.txt'}."
         kind = Crashed if several else RunError
         what = building.fault(run, error) or describe_exception(error)
@@ -215,7 +214,7 @@ def execute_together(
         found: list[dict[str, Any] | RunError] = []
         for member in members:
             if isinstance(member.end, RunError):
-                member.folder.failed(str(member.end))
+                member.folder.failed(member.end)
                 found.append(member.end)
             elif member.end:
                 found.append(_close(member))

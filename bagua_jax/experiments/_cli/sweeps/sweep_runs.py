@@ -3,7 +3,6 @@
 import collections
 import contextlib
 import functools
-import re
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -14,7 +13,7 @@ from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._config.names import is_own
 from bagua_jax.experiments._jobs import attempts, slurm, supervise
 from bagua_jax.experiments._store import folders, undefined
-from bagua_jax.experiments._store.folders import SUMMARY, require_writable
+from bagua_jax.experiments._store.folders import METRICS, SUMMARY, require_writable
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     RunError,
@@ -27,8 +26,6 @@ if TYPE_CHECKING:
 
 _Ends = Iterator[list[tuple[Run, dict[str, Any] | RunError]]]
 """Lists of runs that have ended together, each with its summary or its error."""
-
-_IN_USE = "another process is working in"  # a second job has failed, and not the run
 
 
 def display_names(runs: Sequence[Run]) -> dict[Path, str]:
@@ -76,21 +73,23 @@ def print_states(runs: Sequence[Run], console) -> int:
 def _state_of(run: Run, journal: attempts.Journal) -> tuple[str, str]:
     if (run.folder / SUMMARY).exists():
         return "finished", ""
-    log = run.folder / "log.txt"
-    text = log.read_text("utf-8", "replace") if log.exists() else ""
-    for entry in reversed(re.split(r"(?m)^[\d-]{10} [\d:]{8} ", text)):
-        if entry.startswith("starts: "):
-            break
-        if entry.startswith("failed: ") and _IN_USE not in entry:
-            reason = entry.strip().splitlines()[-1].removeprefix("failed: ")
-            return "failed", f": {reason:.300} (see {log})"
+    if failure := _recorded_failure(run):
+        return "failed", f": {failure}"
     saved = f"{attempts.saved_step(run.folder)} of {run.steps} {run._unit}s are saved"
-    has_gone_on = text and log.stat().st_mtime > journal.time
+    records = run.folder / METRICS
+    has_gone_on = records.exists() and records.stat().st_mtime > journal.time
     if has_gone_on or not journal.ending:
         return "unfinished", f", {saved}"
     if journal.blames(run):
         return "failed", f": {journal.ending} (see its log); {saved}"
     return "unfinished", f", {saved}; {journal.ending}"
+
+
+def _recorded_failure(run: Run) -> str:
+    """Say in one line why another process failed at a run; empty if none has said."""
+    if (reason := folders.failure_of(run.folder)) is None:
+        return ""
+    return f"{' '.join(reason.split()):.300} (see {run.folder / 'log.txt'})"
 
 
 def trace_first(run: Run) -> None:
@@ -405,14 +404,14 @@ def _train_single(
 
 @contextlib.contextmanager
 def failing(runs: Sequence[Run]) -> Iterator[None]:
-    """In a job, log an error that comes before the runs begin, for the report."""
+    """In a job, record an error that comes before the runs begin, for the report."""
     try:
         yield
     except Exception as error:
         for run in runs if slurm.job() else ():
             with contextlib.suppress(OSError):
                 run.folder.mkdir(parents=True, exist_ok=True)
-                folders.log(run.folder, f"failed: {error}")
+                folders.note_failure(run.folder, error)
         raise
 
 
@@ -428,8 +427,8 @@ def train_in_processes(
     runs: Sequence[Run],
     folder: Path,
     console,
-) -> None:
-    """Divide the runs among processes of this host, and wait for them.
+) -> list[RunError]:
+    """Divide the runs among processes of this host; return an error for each failure.
 
     ``seats`` has the variables that select the devices of each process.
     """
@@ -437,6 +436,8 @@ def train_in_processes(
     program = [*submission.PROGRAM, *words]
     logs, shown = folder / "processes", -1
     require_writable(logs)
+    for run in runs:
+        folders.forget_failure(run.folder)
 
     def programs_of_part(number: int):
         own = supervise.Program(
@@ -462,3 +463,9 @@ def train_in_processes(
         shown=False,
         look=print_progress,
     )
+    unknown = f"its process has ended early; the logs are in {logs}."
+    return [
+        RunError(f"{run.folder.name}: {_recorded_failure(run) or unknown}")
+        for run in runs
+        if not (run.folder / SUMMARY).exists()
+    ]

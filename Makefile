@@ -61,7 +61,7 @@ test-core: PATHS = $(call with-examples,algorithms compressors primitives topolo
 test-steps: PATHS = $(call with-examples,training experimental wire planning)
 test-processes: PATHS = $(call with-examples,asynchrony elastic processes)
 test-lab: PATHS = $(call with-examples,experiments theory virtual network) tests/notebooks \
-    $(wildcard tests/test_benchmark*.py)
+    experiments $(wildcard tests/test_benchmark*.py)
 test-release: PATHS = tests/compatibility tests/laptops tests/packaging \
     $(patsubst %,tests/test_%.py,api_page ci come_from docs imports public readme recipes sets site trainers your_script your_script_nnx)
 
@@ -99,7 +99,7 @@ quick: $(DEV)
 	$(BIN)/pytest $(IN_TWO) $(if $(filter ci,$(SET)),,--allow-deprecations) $(call marked,quick)
 
 test-ci: $(DEV)
-	$(BIN)/pytest $(IN_THREE) --doctest-modules $(RESUME) $(ARGS) tests bagua_jax
+	$(BIN)/pytest $(IN_THREE) --doctest-modules $(RESUME) $(ARGS) tests bagua_jax experiments
 
 test-all:
 	@cluster=test-cluster; tests/cluster/slurm.sh check || cluster=; \
@@ -173,9 +173,9 @@ notebooks: $(DEV)
 	$(BIN)/python -m bagua_jax.experiments.studies
 
 tables: $(DEV)
-	@set -e; for table in survey lists fields; do \
-	    $(BIN)/python -m bagua_jax.experiments._advice.catalog.$$table; \
-	done
+	$(BIN)/python -m experiments.algorithm_table
+	$(BIN)/python -m bagua_jax.experiments._advice.catalog.lists
+	$(BIN)/python -m experiments.config_fields
 
 # The trainers get environments of their own, in .venv-trainers.
 trainers:

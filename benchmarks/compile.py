@@ -29,12 +29,13 @@ from typing import Any, NamedTuple
 import bagua_jax
 from bagua_jax.experiments._advice.catalog import survey
 from bagua_jax.experiments._setup import catalog
+from experiments import algorithm_table
 
 HOME = Path(__file__).parents[1]
 RESULT = HOME / "benchmarks" / "results" / "compile.json"
 PAGE = HOME / "docs" / "algorithms.md"
 WORKERS = 8
-ADAM = survey.ADAM
+ADAM = algorithm_table.ADAM
 ROWS = {survey.label(row): row for row in survey.SURVEY}
 # Two numbers of leaves; the difference gives the cost per leaf. With fewer, XLA's
 # fusions and the method of top-k still change with the size of a bucket.
@@ -188,7 +189,7 @@ def main() -> None:
                     row[how][n] = alone.apply(effort, (name, int(n), flat))
         print(name, row, flush=True)
         RESULT.write_text(json.dumps(numbers, indent=1) + "\n")
-        survey.write_page(PAGE, RESULT.parent)
+        algorithm_table.write_page(PAGE, RESULT.parent)
 
 
 if __name__ == "__main__":

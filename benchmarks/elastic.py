@@ -43,8 +43,8 @@ def work(case: str) -> None:
 
     import bagua_jax
     from bagua_jax import algorithms, elastic
-    from bagua_jax.elastic._compile_cache import is_busy
-    from bagua_jax.experiments.tasks.gpt import GPT
+    from bagua_jax._internal.patches.shared_programs import is_busy
+    from bagua_jax.experiments.tasks._gpt import GPT
     from bagua_jax.experiments.tasks.images import read_images
 
     model, name = case.split(":")

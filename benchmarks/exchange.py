@@ -33,7 +33,7 @@ from bagua_jax import planning
 from bagua_jax._internal.system.machine import processor
 from bagua_jax.algorithms import bytegrad, gradient_allreduce
 from bagua_jax.compressors import blockwise, identity
-from bagua_jax.experiments.tasks import gpt, text
+from bagua_jax.experiments.tasks import _gpt, text
 from bagua_jax.planning import _kernels
 from benchmarks import _overhead
 from benchmarks.models import convolutions, decoder
@@ -180,7 +180,7 @@ def traffic(width: int = 2048, layers: int = 3) -> list[dict]:
         ]
 
 
-def language_loss(model: gpt.GPT, run=gpt.recomputed):
+def language_loss(model: _gpt.GPT, run=_gpt.recomputed):
     def loss_fn(params, tokens):
         logits = model.logits(params, tokens[:, :-1], run)
         losses = optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:])
@@ -189,7 +189,7 @@ def language_loss(model: gpt.GPT, run=gpt.recomputed):
     return loss_fn
 
 
-def h100(model: gpt.GPT = gpt.GPT_1B, length: int = 2048) -> list[dict]:
+def h100(model: _gpt.GPT = _gpt.GPT_1B, length: int = 2048) -> list[dict]:
     """Compile a step of FSDP with bfloat16 products for eight H100."""
     workers = bagua_jax.Workers.abstract(8, "data")
     on = functools.partial(NamedSharding, workers.mesh)
@@ -201,7 +201,7 @@ def h100(model: gpt.GPT = gpt.GPT_1B, length: int = 2048) -> list[dict]:
     def run(layer, stacked, x):
         """Keep activations sharded over their rows, as trainers do."""
         rows = lambda x: jax.lax.with_sharding_constraint(x, P("data"))  # noqa: E731
-        return gpt.recomputed(lambda p, x: rows(layer(p, x)), stacked, rows(x))
+        return _gpt.recomputed(lambda p, x: rows(layer(p, x)), stacked, rows(x))
 
     loss_fn, found = language_loss(model, run), {}
     options = {"exchange": CODEC, "shardings": specs}
@@ -243,12 +243,12 @@ def h100(model: gpt.GPT = gpt.GPT_1B, length: int = 2048) -> list[dict]:
 
 def loss(steps: int = 400, seeds: int = 3) -> list[dict]:
     """Train a small GPT on the King James Bible as bytes, with 4 simulated workers."""
-    model, workers = gpt.GPT(128, 64, 4, 3), bagua_jax.Workers.simulate(4, "data")
+    model, workers = _gpt.GPT(128, 64, 4, 3), bagua_jax.Workers.simulate(4, "data")
     book = " ".join(chapter.text for chapter in text.chapters()).encode()
     windows = np.frombuffer(book, np.uint8)[: len(book) // 33 * 33].reshape(-1, 33)
     windows = np.random.default_rng(0).permutation(windows).astype(np.int32)
     held_out, windows = windows[:1024], windows[1024:]
-    loss_fn = language_loss(model, gpt.scanned)
+    loss_fn = language_loss(model, _gpt.scanned)
     evaluate = jax.jit(loss_fn)
     specs = fsdp_specs(jax.eval_shape(model.init, jax.random.key(0)), 4)
     four = blockwise(4, 128)

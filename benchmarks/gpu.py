@@ -59,7 +59,7 @@ from bagua_jax import (
     worker_local,
 )
 from bagua_jax._internal.system.machine import keep_freed_memory, processor
-from bagua_jax.experiments.tasks.gpt import GPT, GPT_1B, recomputed
+from bagua_jax.experiments.tasks._gpt import GPT, GPT_1B, recomputed
 from benchmarks import gpu_choices, gpu_results
 from benchmarks.codecs import CODECS
 from benchmarks.hiding import measured

@@ -29,6 +29,7 @@ from typing import Any, NamedTuple
 from bagua_jax.entries import Contract
 from bagua_jax.experiments._advice.catalog import survey
 from bagua_jax.experiments._setup import catalog
+from experiments import algorithm_table
 
 HOME = Path(__file__).parents[1]
 RESULT = HOME / "benchmarks" / "results" / "growth.json"
@@ -310,7 +311,7 @@ def main() -> int:
             numbers, lambda: RESULT.write_text(json.dumps(numbers, indent=1) + "\n")
         )
     memory = json.loads(MEMORY.read_text())
-    survey.write_page(PAGE, RESULT.parent)
+    algorithm_table.write_page(PAGE, RESULT.parent)
     draw(numbers, memory)
     print(PAGE, FIGURE, sep="\n")
     named = faults(numbers, memory)

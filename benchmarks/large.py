@@ -38,7 +38,7 @@ from bagua_jax import (
     wire,
     worker_local,
 )
-from bagua_jax.experiments.tasks.gpt import GPT, GPT_1B, GPT_7B, recomputed
+from bagua_jax.experiments.tasks._gpt import GPT, GPT_1B, GPT_7B, recomputed
 from bagua_jax.training.sharding import state_specs
 from benchmarks.overlap import bfloat16_allreduce
 

@@ -33,6 +33,7 @@ from pathlib import Path
 
 from bagua_jax.experiments._advice.catalog import survey
 from bagua_jax.experiments._setup import catalog
+from experiments import algorithm_table
 
 HOME = Path(__file__).parents[1]
 RESULT = HOME / "benchmarks" / "results" / "memory.json"
@@ -105,7 +106,7 @@ def main() -> None:
                 numbers[name][str(workers)] = found
                 print(name, workers, found, flush=True)
                 RESULT.write_text(json.dumps(numbers, indent=1) + "\n")
-                survey.write_page(PAGE, RESULT.parent)
+                algorithm_table.write_page(PAGE, RESULT.parent)
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ import bagua_jax
 from bagua_jax import planning
 from bagua_jax.algorithms import ef_sgd, powersgd
 from bagua_jax.compressors import blockwise, topk
-from bagua_jax.experiments.tasks import gpt
+from bagua_jax.experiments.tasks import _gpt
 from benchmarks.exchange import language_loss
 
 GPUS, TOKENS = 8, 2048
@@ -43,10 +43,10 @@ def fsdp_spec(x: jax.ShapeDtypeStruct) -> P:
 def with_rows(layer, stacked, x):
     """Keep activations sharded over their rows, as trainers do."""
     pin = lambda x: jax.lax.with_sharding_constraint(x, ROWS)  # noqa: E731
-    return gpt.recomputed(lambda p, x: pin(layer(p, x)), stacked, pin(x))
+    return _gpt.recomputed(lambda p, x: pin(layer(p, x)), stacked, pin(x))
 
 
-def measure(name: str, model: gpt.GPT, nodes: int) -> dict[str, float]:
+def measure(name: str, model: _gpt.GPT, nodes: int) -> dict[str, float]:
     """Compile one step; return its GB on each GPU."""
     mesh = AbstractMesh((nodes, GPUS), ("hosts", "fsdp"), (AxisType.Auto,) * 2)
     on = functools.partial(NamedSharding, mesh)
@@ -105,7 +105,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=4)
     options = parser.parse_args()
     jax.config.update("jax_platforms", "cpu")
-    model = gpt.GPT_7B._replace(layers=options.layers)
+    model = _gpt.GPT_7B._replace(layers=options.layers)
     shapes = jax.eval_shape(model.init, jax.random.key(0))
     size = sum(x.size for x in jax.tree.leaves(shapes))
     names = "plain", "`blockwise(8, 128)`", *ALGORITHMS

@@ -20,9 +20,9 @@ from newcomer import environment
 
 from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import studies
-from bagua_jax.experiments._advice.catalog import fields
 from bagua_jax.experiments._config import claims
 from bagua_jax.experiments.cli import COMMANDS, main
+from experiments import config_fields
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -215,8 +215,8 @@ def test_the_config_reference_documents_every_field():
     named = re.findall(r"^\| `(\w+)` \|", page, re.M)
     for kind in config.ExperimentConfig, config.AlgorithmConfig, config.OptimizerConfig:
         assert {field.name for field in dataclasses.fields(kind)} <= set(named)
-    command = "run python -m bagua_jax.experiments._advice.catalog.fields"
-    assert fields.insert(page) == page, command
+    command = "run python -m experiments.config_fields"
+    assert config_fields.insert(page) == page, command
 
 
 def test_claims_on_the_page_on_configs_are_valid():

@@ -58,7 +58,7 @@ def collectives_of_a_run(program, arguments, folder):
     ]
 
 
-@fault("_internal.workarounds.loaded_programs", when=VERSION < (0, 12, 1))
+@fault("_internal.patches.loaded_programs", when=VERSION < (0, 12, 1))
 @pytest.mark.filterwarnings("ignore:builtin type:DeprecationWarning")
 @pytest.mark.parametrize("around", ["loop", "branch"])
 def test_xla_keeps_the_order_of_collectives_when_it_loads(around, tmp_path):
@@ -163,7 +163,7 @@ def test_the_partitioner_keeps_the_order_of_a_product_s_rows():
     np.testing.assert_allclose(product(a, w), a @ w, atol=1e-3)
 
 
-@fault("_internal.workarounds.uneven_types")
+@fault("_internal.patches.uneven_types")
 def test_a_trace_may_have_fewer_rows_than_its_explicit_axis():
     mesh = jax.make_mesh((4,), ("data",), (jax.sharding.AxisType.Explicit,))
     rows = NamedSharding(mesh, P("data"))
@@ -215,7 +215,7 @@ jax.jit(jax.shard_map(look_up, mesh=mesh, **specs))(jnp.ones((64, 32)), jnp.aran
     assert_ends_well(program, "Check failed: partition_group", prelude=EIGHT_DEVICES)
 
 
-@fault("_internal.workarounds.nested_maps", when=VERSION < (0, 12, 2))
+@fault("_internal.patches.nested_maps", when=VERSION < (0, 12, 2))
 def test_an_axis_index_is_lowered_on_its_own_mesh_while_another_is_set():
     program = """
 mesh = Mesh(np.reshape(jax.devices(), (2, 2, 2)), ("data", "fsdp", "model"))
@@ -299,7 +299,7 @@ MATCHES_BY_PROGRAM = VERSION == (0, 12, 1)
 
 @pytest.mark.release
 @fault(
-    "_internal.workarounds.loaded_programs and elastic._compile_cache",
+    "_internal.patches.loaded_programs and _internal.patches.shared_programs",
     when=MATCHES_BY_PROGRAM,
 )
 def test_gloo_matches_collectives_of_programs_that_differ_in_a_line_number():
@@ -342,7 +342,7 @@ with jax.enable_x64():
 """
 
 
-@fault("_internal.workarounds.numpy_constants")
+@fault("_internal.patches.numpy_constants")
 def test_a_numpy_array_gets_the_present_precision_while_a_trace_holds_it():
     command = [sys.executable, "-c", TWO_PRECISIONS]  # a process without the workaround
     assert subprocess.check_output(command, text=True).strip() == "float64"

@@ -9,7 +9,7 @@ import optax
 
 from bagua_jax._internal import arguments, replication, structures
 from bagua_jax._internal.arguments import *  # noqa: F403
-from bagua_jax._internal.in_optax.frames import callers
+from bagua_jax._internal.patches.optax_frames import MultiSteps, callers
 from bagua_jax._internal.replication import AxisName
 
 __all__ = ["require_floats", "require_gradients", "require_one_type", "require_weights"]
@@ -143,29 +143,24 @@ def _reject_local_decisions(axis_name: AxisName, caller: str) -> None:
     earlier trace, there are no such frames, and nothing is rejected.
     """
     is_varying = False
-    for name, frame in callers():
-        is_varying |= name == "bagua_jax:varying"
-        if name == "optax:apply_if_finite":
+    for wrapper in callers():
+        is_varying |= wrapper.name == "bagua_jax:varying"
+        if wrapper.name == "optax:apply_if_finite":
             raise ValueError(
                 f"{caller}: optax.apply_if_finite around an exchange decides on each "
                 "worker separately: if one skips it, the others wait forever, or they "
                 "take its NaN. Use bagua_jax.skip_not_finite(tx, "
                 f"{axis_name!r}) instead."
             )
-        if name == "optax:MultiSteps" and frame.f_code.co_name == "update":
-            _reject_multi_steps(frame.f_locals, is_varying, axis_name, caller)
+        if multi_steps := wrapper.as_multi_steps():
+            _reject_multi_steps(multi_steps, is_varying, axis_name, caller)
 
 
-def _reject_multi_steps(scope, is_varying, axis_name, caller) -> None:
-    """Reject ``optax.MultiSteps`` if it cannot work; ``scope`` holds its locals."""
-    # If optax renames what is read here, nothing is found, and nothing is rejected.
-    skip, default = (
-        getattr(x, "_should_skip_update_fn", None)
-        for x in (scope.get("self"), optax.MultiSteps(optax.identity(), 1))
-    )
-    if skip and getattr(skip, "__code__", type(skip)) != getattr(
-        default, "__code__", type(default)
-    ):
+def _reject_multi_steps(
+    multi_steps: MultiSteps, is_varying: bool, axis_name: AxisName, caller: str
+) -> None:
+    """Reject ``optax.MultiSteps`` if it cannot work."""
+    if skip := multi_steps.skip:
         name = getattr(skip, "__qualname__", repr(skip))
         raise ValueError(
             f"{caller}: optax.MultiSteps with should_skip_update_fn={name} around an "
@@ -174,7 +169,7 @@ def _reject_multi_steps(scope, is_varying, axis_name, caller) -> None:
             "bagua_jax.skip_not_finite(bagua_jax.accumulate(tx, every_k), "
             f"{axis_name!r})."
         )
-    sums = jax.tree.leaves(getattr(scope.get("state"), "acc_grads", None))
+    sums = jax.tree.leaves(multi_steps.sums)
     is_equal = any(replication.is_invariant(x, axis_name) for x in sums)
     if is_equal or (not is_varying and replication.is_typed(axis_name)):
         raise ValueError(

@@ -33,9 +33,10 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import processes, saving
+from bagua_jax._internal.patches import gloo_address, shared_programs
 from bagua_jax._internal.system import heap
 from bagua_jax._internal.system.children import CRASHED, free_addresses
-from bagua_jax.elastic import _compile_cache, _errors
+from bagua_jax.elastic import _errors
 from bagua_jax.elastic._copies import Copies, Copy, distribute
 from bagua_jax.elastic._copy_files import Mark
 from bagua_jax.elastic._hosts import LINE
@@ -217,7 +218,7 @@ def _compile_for_fewer(loop: Loop, inputs: Callable[[int], tuple[Any, ...]]) -> 
     used = jax.devices()[1:] if jax.process_index() else jax.devices()[:-1]
     workers = Workers.devices(axis_name=loop.workers.axis_name, devices=used)
     fewer, batch = loop.on(workers), workers.stack(inputs(len(used)))
-    _compile_cache.ahead(fewer.step.lower(saving.abstract_state(fewer), *batch))
+    shared_programs.ahead(fewer.step.lower(saving.abstract_state(fewer), *batch))
 
 
 def _require_resizable(loop: Loop) -> None:
@@ -310,7 +311,7 @@ def serve(
     if devices.are_cpus():
         jax.config.update("jax_cpu_collectives_implementation", "gloo")
         jax.config.update("jax_enable_compilation_cache", False)
-        _compile_cache.share(line.folder / "compiled")
+        shared_programs.share(line.folder / "compiled")
     facts = {**processes.environment(), "NPROC": os.getenv("NPROC"), **(facts or {})}
     gc.collect()
     gc.freeze()  # garbage collections between worlds then skip imported modules
@@ -319,7 +320,7 @@ def serve(
         line.next_world()
         error, text, result, backend = "", "", None, None
         is_from_network, watched = False, None
-        _compile_cache.enter(line.entry.world)
+        shared_programs.enter(line.entry.world)
         try:
             line.peers = _join_world(line.entry, workers)
             if len(line.entry.members) == 1 or (line.peers and devices.are_cpus()):
@@ -339,7 +340,7 @@ def serve(
             is_from_network = _errors.is_from_network(caught, watched)
             line.tell(traceback=text)  # at once, because gloo may abort this process
         result = None
-        is_in_use = _compile_cache.is_busy()
+        is_in_use = shared_programs.is_busy()
         _tear_down_backend()
         if backend and backend() and not is_in_use:
             print(
@@ -519,7 +520,7 @@ def _join_world(entry: Entry, workers: int | None) -> set[tuple[int, Any]]:
     # Beside GPUs, CPU devices count the bytes of workers that share a GPU.
     jax.config.update("jax_num_cpu_devices", local_workers)
     if devices.are_cpus():
-        coordinator.gloo_listens_on(addresses.towards(entry.address))
+        gloo_address.listen_on(addresses.towards(entry.address))
         gpus = None
     else:
         gpus = devices.own_gpus(local_workers, entry.peers.index(entry.rank))

@@ -14,8 +14,8 @@ axes and types.
 """
 
 from bagua_jax._internal import replication
+from bagua_jax._internal.patches import loaded_programs as _loaded_programs
 from bagua_jax._internal.replication import *  # noqa: F403
-from bagua_jax._internal.workarounds import loaded_programs as _loaded_programs
 from bagua_jax.primitives import (
     collectives,
     gossip,

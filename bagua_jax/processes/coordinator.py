@@ -4,7 +4,6 @@ Each function imports what it needs, so that a rename in JAX breaks no other pro
 """
 
 import contextlib
-import functools
 import os
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -13,7 +12,7 @@ import jax
 
 from bagua_jax._internal.warning import warn
 
-__all__ = ["detect", "gloo_listens_on", "is_encrypted", "store"]
+__all__ = ["detect", "is_encrypted", "store"]
 
 
 def store() -> tuple[Any, int]:
@@ -114,20 +113,6 @@ def detect(
     if address is None or count is None or index is None:
         return None
     return address, count, index
-
-
-def gloo_listens_on(address: str) -> None:
-    """Make the collectives on CPUs listen on an address of this host.
-
-    By default gloo uses the address to which the host's name resolves. JAX creates the
-    collectives without an address.
-    """
-    from jax._src.lib import _jax  # pyright: ignore[reportPrivateImportUsage]
-
-    make = _jax.make_gloo_tcp_collectives
-    while isinstance(make, functools.partial):
-        make = make.func
-    _jax.make_gloo_tcp_collectives = functools.partial(make, hostname=address)
 
 
 def forget_effects() -> None:

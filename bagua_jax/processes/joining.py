@@ -7,8 +7,8 @@ from typing import Any
 import jax
 
 from bagua_jax._internal import warning
+from bagua_jax._internal.patches import gloo_address, loaded_programs
 from bagua_jax._internal.system import stopping, windows
-from bagua_jax._internal.workarounds import loaded_programs
 from bagua_jax.processes import (
     _leaving,
     addresses,
@@ -164,7 +164,7 @@ def start(
     own_facts: dict[str, Any] = {"workers": num_workers}
     if spare_devices and not devices.are_cpus():  # the background's exchange uses gloo
         address = addresses.listening(place.process.hosts, place.coordinator)
-        coordinator.gloo_listens_on(address)
+        gloo_address.listen_on(address)
     if devices.are_cpus():
         # Raises if this host has no usable address.
         addresses.listening(place.process.hosts, place.coordinator)
@@ -309,7 +309,7 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
             roll_call.meet(address, index, count, seconds)
         is_chosen = os.environ.get(addresses.INTERFACE) or addresses.loopback(address)
         if is_chosen and devices.are_cpus():
-            coordinator.gloo_listens_on(addresses.listening(1, address))
+            gloo_address.listen_on(addresses.listening(1, address))
     _has_started_joining = True
     try:
         with stopping.keeping_sigterm("processes.initialize"):

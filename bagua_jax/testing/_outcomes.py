@@ -9,7 +9,7 @@ import numpy as np
 import optax
 
 from bagua_jax._internal.extra_args import extra_args
-from bagua_jax._internal.workarounds.numpy_constants import enable_x64
+from bagua_jax._internal.patches.numpy_constants import enable_x64
 
 AXIS = "workers"
 LONG_RUN_STEPS = 30_000

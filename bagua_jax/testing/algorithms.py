@@ -19,9 +19,9 @@ from bagua_jax._internal import warning
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.in_optax.place import unchecked
 from bagua_jax._internal.partials import unbound
+from bagua_jax._internal.patches.numpy_constants import enable_x64
 from bagua_jax._internal.replication import AxisName, worker_local
 from bagua_jax._internal.system.own_code import is_own_file
-from bagua_jax._internal.workarounds.numpy_constants import enable_x64
 from bagua_jax.entries import REGISTRY, Placement
 from bagua_jax.testing import _outcomes
 from bagua_jax.testing.base import chex, run_all

@@ -13,7 +13,7 @@ import pytest
 from bagua_jax import algorithms as alg
 from bagua_jax import compressors
 from bagua_jax.compressors import compatibility
-from bagua_jax.experiments.studies import fits
+from experiments import fits
 
 AXIS = "workers"
 PAGE = Path(__file__).parents[2] / "docs" / "compressors.md"

@@ -16,7 +16,7 @@ import pytest
 from bagua_jax import algorithms as alg
 from bagua_jax import compressors
 from bagua_jax.buckets import plan
-from bagua_jax.experiments.studies import fits
+from experiments import fits
 
 AXIS, N, STEPS = "workers", 3, 8
 LEAVES = {"a": 65, "b": 65}  # two buckets that differ only in their random keys

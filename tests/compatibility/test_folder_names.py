@@ -10,7 +10,7 @@ from releases import LAST_RELEASE
 
 from bagua_jax import experiments
 from bagua_jax._internal.old_versions.runs import names
-from bagua_jax._internal.old_versions.runs.meanings import DEFAULTS
+from bagua_jax._internal.old_versions.runs.old_defaults import DEFAULTS
 from bagua_jax.experiments import cli
 
 LAST, OF_0_8 = (

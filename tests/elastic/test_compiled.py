@@ -11,8 +11,8 @@ from jax import lax
 from jax._src import compiler
 
 from bagua_jax import Workers
-from bagua_jax._internal.workarounds import loaded_programs
-from bagua_jax.elastic import _compile_cache, _worker
+from bagua_jax._internal.patches import loaded_programs, shared_programs
+from bagua_jax.elastic import _worker
 from bagua_jax.elastic._copies import Copies, Copy
 from bagua_jax.elastic._copy_files import Mark
 
@@ -33,7 +33,7 @@ def compilations(tmp_path, monkeypatch, devices):
 
     monkeypatch.setattr(compiler, "backend_compile_and_load", counted)
     monkeypatch.setattr(compiler, "_get_cache_key", lambda *args, **kwargs: None)
-    _compile_cache.share(tmp_path)
+    shared_programs.share(tmp_path)
     return calls
 
 
@@ -66,7 +66,7 @@ def test_a_program_keeps_its_fingerprint_until_the_membership_changes(compilatio
     """
 
     def fingerprint(world):
-        _compile_cache.enter(world)
+        shared_programs.enter(world)
         workers = Workers.devices(2)
         step = workers.spmd(lambda x: lax.psum(x, "workers"), in_specs=workers.spec)
         program = step.lower(np.ones((2, 3), np.float32)).compile()
@@ -101,7 +101,7 @@ def test_the_step_for_fewer_workers_is_compiled_before_a_worker_dies(
     (eight, _), (seven, batch) = loop_of(8), loop_of(7)
     Copies(tmp_path, 1, eight.workers).write(0, eight.init())
     _worker._compile_for_fewer(eight, inputs)
-    while _compile_cache.is_busy():
+    while shared_programs.is_busy():
         time.sleep(0.01)
     state = Copy(tmp_path, Mark(1, 0)).state(seven)
     compilations.clear()

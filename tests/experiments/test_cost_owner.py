@@ -23,8 +23,6 @@ KEYS = re.compile(
 OTHERS = {
     "_advice/wire.py": "prints a count of its own",
     "_config/claims.py": "a claim names a key, and configs cannot import runs",
-    "studies/frontier.py": "times its own, scaled messages",
-    "studies/loss_table.py": "has records of its own",
     "_advice/catalog/survey.py": "the same",
     "_advice/catalog/lists.py": "the same",
 }

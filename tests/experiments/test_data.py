@@ -10,7 +10,7 @@ from flax import linen as nn
 
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import ConfigError
-from bagua_jax.experiments.tasks import networks
+from bagua_jax.experiments.tasks import _networks
 from bagua_jax.experiments.tasks.data import Data, Shards, shard, stratified_split
 from bagua_jax.experiments.tasks.images import read_images
 
@@ -103,15 +103,15 @@ def test_networks_match_the_equivalent_flax_modules():
             return nn.Dense(5)(x)
 
     def compute(params, x):
-        x = jax.nn.relu(networks.convolution(params["Conv_0"], x, 2)).reshape(3, -1)
-        return networks.dense(params["Dense_0"], networks.layer_norm(x))
+        x = jax.nn.relu(_networks.convolution(params["Conv_0"], x, 2)).reshape(3, -1)
+        return _networks.dense(params["Dense_0"], _networks.layer_norm(x))
 
     x = jnp.ones((3, 4, 4, 1))
     shapes = jax.eval_shape(Layers().init, jax.random.key(0), x)["params"]
-    variables = networks.Network(shapes, compute).init(jax.random.key(0))
+    variables = _networks.Network(shapes, compute).init(jax.random.key(0))
     programs = [
         str(jax.make_jaxpr(network.apply)(variables, x))
-        for network in (Layers(), networks.Network(shapes, compute))
+        for network in (Layers(), _networks.Network(shapes, compute))
     ]
     assert programs[0] == programs[1]
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from bagua_jax.experiments.runs.finished import Finished
-from bagua_jax.experiments.studies import frontier
+from experiments import frontier
 
 pytestmark = [pytest.mark.quick, pytest.mark.fast]
 

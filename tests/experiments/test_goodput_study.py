@@ -4,8 +4,8 @@ import math
 
 import pytest
 
-from bagua_jax.experiments.studies import goodput as study
-from bagua_jax.experiments.studies.goodput import Failure, Recovery, goodput
+from experiments import goodput as study
+from experiments.goodput import Failure, Recovery, goodput
 
 pytestmark = [pytest.mark.quick, pytest.mark.fast]
 ONE = [Failure(25, 0, 20)]

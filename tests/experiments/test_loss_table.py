@@ -14,8 +14,8 @@ import pytest
 
 from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import load
-from bagua_jax.experiments.studies import frontier, late_gradients, loss_table
-from bagua_jax.experiments.studies.trials import OutOfTime, Trials, climb
+from experiments import frontier, late_gradients, loss_table
+from experiments.trials import OutOfTime, Trials, climb
 
 pytestmark = pytest.mark.quick
 
@@ -91,7 +91,7 @@ def test_the_page_does_not_rank_runs_with_too_few_rounds(published, label, neede
     assert ("DiLoCo with" in short) == (label != "diloco")
 
 
-@pytest.mark.release_except("bagua_jax.experiments.studies.frontier-side_by_side")
+@pytest.mark.release_except("experiments.frontier-side_by_side")
 @pytest.mark.parametrize(
     ("study", "name"), [(frontier, "side_by_side"), (late_gradients, "late_gradients")]
 )

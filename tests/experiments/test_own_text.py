@@ -8,7 +8,7 @@ import pytest
 from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.tasks import corpus
+from bagua_jax.experiments.tasks import _corpus
 
 pytestmark = pytest.mark.quick
 
@@ -25,7 +25,7 @@ def books(tmp_path):
 
 
 def test_files_are_read_as_bytes_in_the_order_of_their_names(books):
-    found = corpus.read_corpus(str(books), "", 33)
+    found = _corpus.read_corpus(str(books), "", 33)
     stream = np.concatenate(found.sections).tobytes()
     files = [books / "b2.txt", books / "b10.txt", books / "deeper" / "b1.txt"]
     whole = b"".join(path.read_bytes() + b"\n" for path in files)
@@ -33,16 +33,16 @@ def test_files_are_read_as_bytes_in_the_order_of_their_names(books):
     assert found.vocabulary == 256 and found.bytes_per_token == 1
     assert sorted({*found.labels}) == [0, 1, 2]
     assert [*found.labels] == sorted(found.labels)
-    one = corpus.read_corpus(str(books / "b2.txt"), "", 33)
+    one = _corpus.read_corpus(str(books / "b2.txt"), "", 33)
     assert one.labels == [*range(len(one.sections))]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_encoding_and_line_endings_do_not_change_the_text(books, encoding):
-    clean = corpus.read_corpus(str(books / "b2.txt"), "", 33)
+    clean = _corpus.read_corpus(str(books / "b2.txt"), "", 33)
     text = (books / "b2.txt").read_text("utf-8").replace("\n", "\r\n")
     (books / "b2.txt").write_bytes(text.encode(encoding))
-    again = corpus.read_corpus(str(books / "b*2.txt"), "", 33)
+    again = _corpus.read_corpus(str(books / "b*2.txt"), "", 33)
     for one, other in zip(clean.sections, again.sections, strict=True):
         np.testing.assert_array_equal(one, other)
 
@@ -67,7 +67,7 @@ def test_text_is_tokenized_with_a_tokenizer_file(books, tmp_path):
     }
     (tmp_path / "tokenizer.json").write_text(json.dumps(spec))
     path = books / "b2.txt"
-    found = corpus.read_corpus(str(path), str(tmp_path / "tokenizer.json"), 12)
+    found = _corpus.read_corpus(str(path), str(tmp_path / "tokenizer.json"), 12)
     stream = np.concatenate(found.sections)
     # The tokens are: Zeile 0 : viele Grüße aus Köln , wie jeden Tag .
     assert stream[:12].tolist() == [1, 0, 0, 0, 0, 3, 0, 0, 0, 0, 2, 0]
@@ -75,7 +75,7 @@ def test_text_is_tokenized_with_a_tokenizer_file(books, tmp_path):
     size = len(path.read_bytes()) + 1
     assert found.bytes_per_token == pytest.approx(size / len(stream), rel=0.01)
     with pytest.raises(ConfigError, match=r"must be a tokenizer\.json or the name"):
-        corpus.read_corpus(str(path), str(path), 12)
+        _corpus.read_corpus(str(path), str(path), 12)
 
 
 def test_a_config_sets_the_text_and_the_model_size(books):
@@ -116,6 +116,6 @@ def test_invalid_text_tasks_are_refused(name, words, tmp_path, monkeypatch):
 
 
 def test_a_text_beyond_the_limit_is_refused(books, monkeypatch):
-    monkeypatch.setattr(corpus, "MAX_BYTES", 30_000)
+    monkeypatch.setattr(_corpus, "MAX_BYTES", 30_000)
     with pytest.raises(ConfigError, match="more than 30,000 bytes"):
-        corpus.read_corpus(str(books), "", 33)
+        _corpus.read_corpus(str(books), "", 33)

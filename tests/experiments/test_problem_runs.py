@@ -10,7 +10,7 @@ import pytest
 from pytest import approx
 
 from bagua_jax import experiments, theory
-from bagua_jax._internal.workarounds.numpy_constants import enable_x64
+from bagua_jax._internal.patches.numpy_constants import enable_x64
 from bagua_jax.algorithms import ef21, local_sgd
 from bagua_jax.compressors import topk
 from bagua_jax.experiments._config import ConfigError

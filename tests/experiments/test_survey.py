@@ -9,27 +9,28 @@ import pytest
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments._advice.catalog import survey
 from bagua_jax.experiments._setup.examples import EXAMPLES
+from experiments import algorithm_table
 
 pytestmark = pytest.mark.quick
 
 ROWS = {survey.label(row): row for row in survey.SURVEY}
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "algorithms.md"
-COSTS = survey.costs(ROOT / "benchmarks" / "results")
+COSTS = algorithm_table.costs(ROOT / "benchmarks" / "results")
 
 
 def test_every_algorithm_and_every_stored_count_has_a_row():
     assert {row.algorithm for row in survey.SURVEY} == set(REGISTRY)
     assert len(ROWS) == len(survey.SURVEY)
     assert set(survey.read()) <= set(ROWS), (
-        "run python -m bagua_jax.experiments._advice.catalog.survey again"
+        "run python -m experiments.algorithm_table again"
     )
 
 
 def test_the_page_has_every_algorithm_that_was_counted():
     numbers = survey.read()
     counted = [row for name, row in ROWS.items() if name in numbers]
-    assert PAGE.read_text() == survey.to_markdown(numbers, counted, COSTS)
+    assert PAGE.read_text() == algorithm_table.to_markdown(numbers, counted, COSTS)
 
 
 def test_costs_come_from_the_benchmark_results():
@@ -41,13 +42,15 @@ def test_costs_come_from_the_benchmark_results():
     assert COSTS["gradient_allreduce"].crossing == float("inf")
     one_bit = COSTS["one_bit_adam(learning_rate=0.001)"]
     assert one_bit.compiling_flattened < one_bit.compiling / 3
-    assert math.isnan(survey.costs(Path("nowhere"))["bytegrad"].memory)  # not measured
+    assert math.isnan(
+        algorithm_table.costs(Path("nowhere"))["bytegrad"].memory
+    )  # not measured
 
 
 def test_an_algorithm_without_stored_counts_is_listed_with_question_marks():
     numbers = survey.read()
     del numbers["signum(learning_rate=0.0001)"]
-    page = survey.to_markdown(numbers)
+    page = algorithm_table.to_markdown(numbers)
     assert "signum.py)<br>(learning_rate=0.0001) | ? | ? | ? |" in page
 
 

@@ -8,8 +8,8 @@ import pytest
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments.tasks import text
+from bagua_jax.experiments.tasks._gpt import GPT
 from bagua_jax.experiments.tasks.data import Shards
-from bagua_jax.experiments.tasks.gpt import GPT
 
 WINDOW = 65
 

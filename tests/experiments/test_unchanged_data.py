@@ -13,7 +13,7 @@ from bagua_jax._internal.text import tabular
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import _checks, from_model
-from bagua_jax.experiments.tasks.corpus import read_corpus
+from bagua_jax.experiments.tasks._corpus import read_corpus
 
 RNG = np.random.default_rng(0)
 KEY = jax.random.key(0)

@@ -8,7 +8,7 @@ from jax.experimental.compilation_cache import compilation_cache
 from two_processes import run_two
 
 from bagua_jax import Workers
-from bagua_jax._internal.workarounds import loaded_programs
+from bagua_jax._internal.patches import loaded_programs
 from bagua_jax.algorithms import local_sgd
 
 

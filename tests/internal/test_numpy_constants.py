@@ -10,7 +10,7 @@ import optax
 import pytest
 
 from bagua_jax import theory
-from bagua_jax._internal.workarounds import numpy_constants
+from bagua_jax._internal.patches import numpy_constants
 
 
 def test_theory_reads_an_array_exactly_and_leaves_it_usable():

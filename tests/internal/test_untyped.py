@@ -11,8 +11,8 @@ from jax.interpreters import ad, batching, mlir
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, value_and_grad
+from bagua_jax._internal.patches.untyped import untyped
 from bagua_jax.experimental import programs
-from bagua_jax.experiments._step.untyped import untyped
 
 AXIS = "workers"
 RNG = np.random.default_rng(0)

@@ -14,6 +14,7 @@ import jax
 import pytest
 
 from bagua_jax import processes
+from bagua_jax._internal.patches import gloo_address
 from bagua_jax.processes import (
     addresses,
     coordinator,
@@ -423,7 +424,7 @@ def test_initialize_listens_only_on_the_coordinators_address(monkeypatch, source
 
     monkeypatch.setattr(roll_call, "call", call)
     monkeypatch.setattr(jax.distributed, "initialize", stop)
-    monkeypatch.setattr(coordinator, "gloo_listens_on", lambda address: None)
+    monkeypatch.setattr(gloo_address, "listen_on", lambda address: None)
     monkeypatch.setattr(joining, "_has_started_joining", False)
     with pytest.raises(InterruptedError):
         processes.initialize(**options)

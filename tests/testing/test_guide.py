@@ -56,7 +56,7 @@ def oracle(lr, bucket, stride):
 def copy(tmp_path_factory):
     """A copy of the repository with a new algorithm in it."""
     root = tmp_path_factory.mktemp("copy")
-    for part in ("bagua_jax", "tests", "docs"):
+    for part in ("bagua_jax", "experiments", "tests", "docs"):
         shutil.copytree(
             ROOT / part,
             root / part,
@@ -117,7 +117,7 @@ def test_a_new_algorithm_is_listed_and_runs_before_its_bytes_are_counted(copy):
 
 @pytest.mark.release
 def test_generated_pages_include_the_new_algorithm(copy):
-    python(copy, "bagua_jax.experiments._advice.catalog.survey")
+    python(copy, "experiments.algorithm_table")
     page = (copy / "docs" / "algorithms.md").read_text()
     assert "| [`strided`](../bagua_jax/algorithms/strided.py) |" in page
     assert "`strided`" in page.partition("\n\n| gossip")[0]

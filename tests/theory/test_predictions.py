@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from bagua_jax.experiments.studies.measure import Estimate, average
-from bagua_jax.experiments.studies.predictions import ROWS, Rule, Statement, check, rows
-from bagua_jax.experiments.studies.predictions.__main__ import main, report
+from experiments.predictions import ROWS, Rule, Statement, check, rows
+from experiments.predictions.__main__ import main, report
 
 pytestmark = pytest.mark.quick
 

@@ -19,7 +19,7 @@ from bagua_jax._internal import mesh_axes, plain_means, traits
 from bagua_jax._internal.in_optax import place, templates
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.old_versions import layouts
-from bagua_jax._internal.workarounds import flax_keys
+from bagua_jax._internal.patches import flax_keys
 
 _SCOPE = "algorithm."  # of an update's operations; profiles show it
 

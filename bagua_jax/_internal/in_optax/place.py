@@ -1,21 +1,19 @@
 """Refuse an algorithm in the wrong place of a chain, or inside the wrong wrapper."""
 
-import inspect
 import itertools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal import extra_args, replication, warning, wasted
+from bagua_jax._internal import extra_args, replication, unused_arrays, warning
 from bagua_jax._internal.in_optax import effects, purity, taking_back
 from bagua_jax._internal.in_optax.effects import Stretch
-from bagua_jax._internal.in_optax.frames import callers
 from bagua_jax._internal.jaxprs import scattered
+from bagua_jax._internal.patches.optax_frames import Chain, callers, parts_of_chain
 
-_CHAINS = ("optax:chain", "optax:named_chain")
 _CONDITIONS = ("optax:conditionally_transform", "optax:conditionally_mask")
 # Wrappers that use the gradient next to the transform inside of them.
 _READ_GRADIENTS = {
@@ -126,11 +124,11 @@ def _first(findings: Iterator[Any]) -> Any:
 
 def _is_part() -> bool:
     """Return whether the running algorithm is a part of another one."""
-    return [name for name, _ in callers()].count("bagua_jax:_fitted_update") > 1
+    return [x.name for x in callers()].count("bagua_jax:_fitted_update") > 1
 
 
 def _is_judged() -> bool:
-    is_unchecked = any(name == "bagua_jax:unchecked" for name, _ in callers())
+    is_unchecked = any(x.name == "bagua_jax:unchecked" for x in callers())
     return not (is_unchecked or _is_part())
 
 
@@ -154,26 +152,21 @@ def _doubts(algorithm: Algorithm, updates: Any) -> Iterator[str]:
 def _neighbours(updates: Any) -> tuple[list[Stretch], list[Stretch]]:
     """Return the transforms before and after the running one, in all its chains."""
     leaves = {path for path, _ in jax.tree.leaves_with_path(updates)}
-    sides = [_sides(f.f_locals, leaves) for name, f in callers() if name in _CHAINS]
-    return [x[0] for x in sides if x], [x[1] for x in sides if x]
+    before, after = [], []
+    for chain in _chains():
+        before.append(_stretch(chain.before, chain, leaves))
+        after.append(_stretch(chain.after, chain, leaves))
+    return before, after
 
 
-def _sides(scope: Mapping[str, Any], leaves: Any) -> tuple[Stretch, Stretch] | None:
-    """Return the pure transforms of a running chain before and after this one."""
-    if "new_state" not in scope:
-        return None
-    if "update_fns" in scope:
-        parts = list(zip(scope["update_fns"], scope["state"], strict=True))
-    else:
-        parts = [(tx.update, scope["state"][k]) for k, tx in scope["transforms"]]
-    extra = {k: x for k, x in scope["extra_args"].items() if purity.is_pure(x)}
+def _chains() -> list[Chain]:
+    return [chain for caller in callers() if (chain := caller.as_chain())]
 
-    def stretch(parts):
-        pure = [*_pure_parts(parts)]
-        return Stretch(pure, scope["updates"], scope["params"], extra, leaves)
 
-    at = len(scope["new_state"])
-    return stretch(parts[:at]), stretch(parts[at + 1 :])
+def _stretch(parts: Iterable[tuple[Any, Any]], chain: Chain, leaves: Any) -> Stretch:
+    """Return the pure ones of some transforms of a running chain."""
+    extra = {k: x for k, x in chain.extra_args.items() if purity.is_pure(x)}
+    return Stretch([*_pure_parts(parts)], chain.updates, chain.params, extra, leaves)
 
 
 def _pure_parts(parts: Iterable[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
@@ -181,9 +174,8 @@ def _pure_parts(parts: Iterable[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
     for update, state in parts:
         if purity.is_pure(update):
             yield update, state
-        elif _name(update) == ("optax", "chain.<locals>.update_fn"):
-            inner = inspect.getclosurevars(update).nonlocals["update_fns"]
-            yield from _pure_parts(zip(inner, state, strict=True))
+        else:
+            yield from _pure_parts(parts_of_chain(update, state))
 
 
 def _name(update: Any) -> tuple[str, str]:
@@ -249,7 +241,7 @@ def _commutes(before: list[Stretch]) -> bool:
 
     A second gradient, which the algorithm computes itself, would miss the optimizer.
     """
-    offered = (f.f_locals["extra_args"] for name, f in callers() if name in _CHAINS)
+    offered = (chain.extra_args for chain in _chains())
     has_second = any(name in extra for extra in offered for name in extra_args.NAMES)
     return not has_second and all(map(effects.is_linear, before))
 
@@ -290,8 +282,8 @@ def _frozen(algorithm: Algorithm, updates: Any, others: list[Stretch]) -> Iterat
     used, unused = [], []
     for path, x in jax.tree.leaves_with_path(updates):
         name = jax.tree_util.keystr(path, simple=True, separator="/")
-        (unused if path in discarded else used).append(wasted.Leaf.of(name, x))
-    if used and (listed := wasted.describe(unused, used)):
+        (unused if path in discarded else used).append(unused_arrays.Leaf.of(name, x))
+    if used and (listed := unused_arrays.describe(unused, used)):
         yield (
             f"its chain freezes some parameters, but it still sends them: {listed}. "
             'Label these "off" and the others "on", and begin the chain with '
@@ -335,8 +327,9 @@ def _is_local(update: Any) -> bool:
 def _in_wrappers(algorithm: Algorithm) -> Iterator[str]:
     call = f"{algorithm.name}(...)"
     wrappers = _CHANGE_UPDATES if algorithm.has_own_params else _READ_GRADIENTS
-    for name, frame in callers():
-        if name not in wrappers or frame.f_code.co_name == _OPAQUE_SAM:
+    for caller in callers():
+        name = caller.name
+        if name not in wrappers or caller.function == _OPAQUE_SAM:
             continue
         wrapper = f"optax.contrib.{wrappers[name]}"
         inner = f"{wrapper}(optimizer, ...)"
@@ -356,7 +349,7 @@ def _in_wrappers(algorithm: Algorithm) -> Iterator[str]:
 
 def _in_conditions(algorithm: Algorithm) -> Iterator[str]:
     """Name the cure for an error that JAX raises after the update has returned."""
-    names = [name for name, _ in callers()]
+    names = [x.name for x in callers()]
     axis = algorithm.axis_name
     for at, name in enumerate(names):
         if (

@@ -10,8 +10,8 @@ from typing import Any
 import jax
 
 from bagua_jax._internal import remainders, warning
-from bagua_jax._internal.in_optax.frames import callers
 from bagua_jax._internal.old_versions import layouts
+from bagua_jax._internal.patches.optax_frames import MapParams, callers
 
 
 def is_placeholder(x: Any) -> bool:
@@ -29,12 +29,9 @@ def for_map_params(template: Any, placeholder: Any, caller: str) -> Any:
     Warns:
         UserWarning: if that function gets them. As a sharding, its result costs memory.
     """
-    scope, kind = {}, remainders.plain_class(template)
-    for name, frame in callers():
-        if name == "optax:tree_map_params":
-            scope = frame.f_locals
-            break
-    nodes = jax.tree.leaves(scope.get("state"), is_leaf=lambda x: isinstance(x, kind))
+    kind = remainders.plain_class(template)
+    call = next(filter(None, (x.as_map_params() for x in callers())), MapParams())
+    nodes = jax.tree.leaves(call.state, is_leaf=lambda x: isinstance(x, kind))
     states = [x for x in nodes if isinstance(x, kind)]
     if not hasattr(template, "_fields") or len({*map(jax.tree.structure, states)}) != 1:
         return template
@@ -43,10 +40,9 @@ def for_map_params(template: Any, placeholder: Any, caller: str) -> Any:
         template = remainders.replaced(template, placeholder)
 
     def choose(path, node, tree):
-        rest, is_leaf = scope.get("rest", ()), scope.get("is_leaf")
         if layouts.is_own_part(tree):
             return tree
-        if not is_placeholder(node) or _can_pair(tree, rest, is_leaf):
+        if not is_placeholder(node) or _can_pair(tree, call.rest, call.is_leaf):
             return node
         if jax.tree.leaves(tree):
             left_out.append(path[0].name)
@@ -60,7 +56,7 @@ def for_map_params(template: Any, placeholder: Any, caller: str) -> Any:
             "some parameters. To include it, pass is_leaf=lambda x: x is None, and "
             "a function that returns None for None."
         )
-        if scope.get("transform_non_params") is None:
+        if call.transform_non_params is None:
             raise ValueError(problem)
         warning.warn(problem)
     return template

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from bagua_jax._internal.old_versions.runs import meanings
+from bagua_jax._internal.old_versions.runs import old_defaults
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._config.conditions import Conditions
 from bagua_jax.experiments._config.experiment import LENGTHS, ExperimentConfig, Run
@@ -96,7 +96,7 @@ def load_checked(source: str | Path, further: _Further | None) -> ExperimentConf
             text = file.read(MAX_BYTES + 1).decode("utf-8")
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{source}: cannot be read: {error}.") from None
-    raw = meanings.today(read_yaml(text, str(source)), path)
+    raw = old_defaults.today(read_yaml(text, str(source)), path)
     try:
         return parse_checked(raw, further)
     except ConfigError as error:

@@ -7,7 +7,7 @@ Nothing here writes to a folder.
 import contextlib
 from collections.abc import Iterable
 
-from bagua_jax._internal.old_versions.runs import meanings as old_meanings
+from bagua_jax._internal.old_versions.runs import old_defaults
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._jobs import slurm
 from bagua_jax.experiments._reuse import ancestry, decisions, sources, verdicts
@@ -193,7 +193,7 @@ def _unseen(run: Run, now: Present, verdict: Verdict) -> str:
 
 def _lacking_types(run: Run) -> str:
     """Name the annotations with which a stopped run would continue as it began."""
-    if not old_meanings.guessed_types(run.folder):
+    if not old_defaults.guessed_types(run.folder):
         return ""
     known = catalog.parameters(run.algorithm.name)
     given = run.algorithm.arguments

@@ -12,9 +12,8 @@ import jax
 import numpy as np
 
 from bagua_jax import Workers, processes
+from bagua_jax._internal.patches import loaded_programs, shared_programs
 from bagua_jax._internal.system import accelerators, local_folders, machine
-from bagua_jax._internal.workarounds import loaded_programs
-from bagua_jax.elastic import _compile_cache
 from bagua_jax.experiments._config import Conditions, ExperimentConfig, keywords
 from bagua_jax.experiments._jobs import recovery, slurm, supervise
 from bagua_jax.experiments._setup import own_fields
@@ -47,7 +46,7 @@ def prepare(config: ExperimentConfig) -> None:
             if copies.line:  # in an elastic run the devices are already set up
                 warn_of_unused_gpus()
                 return
-            _compile_cache.share(copies.folder / "compiled")
+            shared_programs.share(copies.folder / "compiled")
         usual = SLOW_LINK_SECONDS if config.background else HEARTBEAT_SECONDS
         limit = config.heartbeat_seconds or usual
         if config._is_by_rounds:  # it must not depend on the number of processes

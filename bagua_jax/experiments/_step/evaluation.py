@@ -12,7 +12,7 @@ from optax import MaskedNode
 from optax.contrib import ScheduleFreeState, schedule_free_eval_params
 
 from bagua_jax import processes
-from bagua_jax._internal.workarounds.numpy_constants import enable_x64
+from bagua_jax._internal.patches.numpy_constants import enable_x64
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._step.devices import to_host
 from bagua_jax.experiments._step.program import Program, TrainState

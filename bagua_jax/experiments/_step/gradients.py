@@ -8,10 +8,10 @@ import jax.numpy as jnp
 
 from bagua_jax import primitives
 from bagua_jax._internal import precision, replication
+from bagua_jax._internal.patches.untyped import untyped
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup.data.feed import Padded
 from bagua_jax.experiments._step import float64
-from bagua_jax.experiments._step.untyped import untyped
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.primitives import AxisName

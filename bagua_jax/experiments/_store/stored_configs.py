@@ -1,7 +1,7 @@
 """Read a stored config, and find out which config of today has asked for that run.
 
 A stored run has all its arguments, also those whose defaults have changed since
-(``_internal/old_versions/runs/meanings.py``).
+(``_internal/old_versions/runs/old_defaults.py``).
 """
 
 import contextlib
@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from bagua_jax._internal.old_versions.runs import meanings
+from bagua_jax._internal.old_versions.runs import old_defaults
 from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments._config import Run, waiting
 from bagua_jax.experiments._config import arguments as _arguments
@@ -85,8 +85,8 @@ def earlier(run: Run, folder: Path) -> list[Run]:
     config = {**run.identity, "algorithms": [entry]}
     unset = arguments.keys() - arguments.given
     found = []
-    for version in meanings.earlier_versions(folder):
-        then = meanings.as_in(version, config, unset)
+    for version in old_defaults.earlier_versions(folder):
+        then = old_defaults.as_in(version, config, unset)
         (old,) = then["algorithms"]
         fields = {k: then.get(k) for k in _FIELDS if then.get(k) != config.get(k)}
         others = {k: x for k, x in old.items() if x != entry.get(k)}

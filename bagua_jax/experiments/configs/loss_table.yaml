@@ -1,4 +1,4 @@
-# Claim: None. These are the methods and the search grid of a study, which starts every method from the same synchronously trained model: python -m bagua_jax.experiments.studies.frontier
+# Claim: None. These are the methods and the search grid of a study, which starts every method from the same synchronously trained model: python -m experiments.frontier
 # Expected: see experiments/findings/side_by_side.md. Without --start-from, `run` trains from scratch, where local steps do much worse.
 # Cost: 11 runs of 3,840 steps, each about a minute on one core of an AMD EPYC.
 # Command: bagua-jax run loss_table

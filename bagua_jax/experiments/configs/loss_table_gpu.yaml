@@ -1,4 +1,4 @@
-# Claim: None. This is loss_table with 10.8 million parameters, for one GPU: python -m bagua_jax.experiments.studies.frontier --config loss_table_gpu --text corpus
+# Claim: None. This is loss_table with 10.8 million parameters, for one GPU: python -m experiments.frontier --config loss_table_gpu --text corpus
 # Expected: unknown; it has not run on a GPU. See benchmarks/README.md.
 # Cost: not measured. A run has 3,900 steps, each on 40,960 bytes of text.
 # Command: bagua-jax run loss_table_gpu

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
+from bagua_jax._internal.patches.numpy_constants import enable_x64
 from bagua_jax._internal.warning import warn
-from bagua_jax._internal.workarounds.numpy_constants import enable_x64
 from bagua_jax.experiments._config import Run, names
 from bagua_jax.experiments._digests import caches, code
 from bagua_jax.experiments._reuse import verdicts

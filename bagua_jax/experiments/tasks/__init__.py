@@ -56,23 +56,23 @@ from bagua_jax.experiments.tasks import (
     _images,
     _libsvm_file,
 )
-from bagua_jax.experiments.tasks._libsvm import libsvm
-from bagua_jax.experiments.tasks._models import from_model
-from bagua_jax.experiments.tasks._table import table
-from bagua_jax.experiments.tasks.base import Task
-from bagua_jax.experiments.tasks.counterexamples import (
+from bagua_jax.experiments.tasks._counterexamples import (
     hostile_workers,
     sign_counterexamples,
     top1_counterexample,
 )
-from bagua_jax.experiments.tasks.data import Data, Shards
-from bagua_jax.experiments.tasks.images import digits, mnist5k
-from bagua_jax.experiments.tasks.problems import (
+from bagua_jax.experiments.tasks._libsvm import libsvm
+from bagua_jax.experiments.tasks._models import from_model
+from bagua_jax.experiments.tasks._problems import (
     adult,
     breast_cancer,
     logistic,
     quadratic,
 )
+from bagua_jax.experiments.tasks._table import table
+from bagua_jax.experiments.tasks.base import Task
+from bagua_jax.experiments.tasks.data import Data, Shards
+from bagua_jax.experiments.tasks.images import digits, mnist5k
 from bagua_jax.experiments.tasks.text import kjv, kjv_gpt, kjv_gpt_1b, language, verses
 
 __all__ = [

@@ -17,7 +17,7 @@ from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments._config.strict_yaml import read_yaml
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
-from bagua_jax.experiments.tasks import _libsvm_file, _supervised, networks
+from bagua_jax.experiments.tasks import _libsvm_file, _networks, _supervised
 from bagua_jax.experiments.tasks._memory import memory_bytes
 from bagua_jax.experiments.tasks._table_features import Feature, Samples, standardized
 from bagua_jax.experiments.tasks.base import Task, normal_init
@@ -119,7 +119,7 @@ def table(
     except ValueError as error:
         raise ConfigError(f"task: {error}") from None
     sizes = [len(samples.features), *[hidden] * layers, len(samples.classes) or 1]
-    shapes = networks.shapes_of(
+    shapes = _networks.shapes_of(
         **{
             f"Dense_{i}": {"kernel": (sizes[i], size), "bias": (size,)}
             for i, size in enumerate(sizes[1:])
@@ -127,7 +127,7 @@ def table(
     )
 
     # Without hidden layers the problem is convex, and can be solved exactly.
-    last = networks.dense if layers else in_full_precision(networks.dense)
+    last = _networks.dense if layers else in_full_precision(_networks.dense)
 
     def init(key):
         params = normal_init(key, shapes, gain=2)
@@ -140,7 +140,7 @@ def table(
 
     def outputs(params, x):
         for i in range(layers):
-            x = jax.nn.relu(networks.dense(params[f"Dense_{i}"], x))
+            x = jax.nn.relu(_networks.dense(params[f"Dense_{i}"], x))
         return last(params[f"Dense_{layers}"], x)
 
     def loss(params, batch):

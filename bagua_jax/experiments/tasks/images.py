@@ -6,7 +6,7 @@ from typing import Literal
 import jax
 import numpy as np
 
-from bagua_jax.experiments.tasks import _supervised, networks
+from bagua_jax.experiments.tasks import _networks, _supervised
 from bagua_jax.experiments.tasks.base import Task, normal_init
 from bagua_jax.experiments.tasks.data import Data, stratified_split
 
@@ -29,7 +29,7 @@ def read_images(name: Literal["digits", "mnist5k"]) -> tuple[np.ndarray, np.ndar
         return arrays["images"], arrays["labels"].astype(int)
 
 
-def _image_task(title: str, network: networks.Network, read) -> Task:
+def _image_task(title: str, network: _networks.Network, read) -> Task:
     """Make a task with cross-entropy and accuracy; the network returns logits."""
 
     def init(key):
@@ -63,21 +63,21 @@ def mnist5k() -> Task:
 
     def compute(params, x):  # [B, 28, 28, 1]
         for name in ("Conv_0", "Conv_1"):
-            x = jax.nn.relu(networks.convolution(params[name], x, stride=2))
-        x = jax.nn.relu(networks.dense(params["Dense_0"], x.reshape(x.shape[0], -1)))
-        return networks.dense(params["Dense_1"], x)
+            x = jax.nn.relu(_networks.convolution(params[name], x, stride=2))
+        x = jax.nn.relu(_networks.dense(params["Dense_0"], x.reshape(x.shape[0], -1)))
+        return _networks.dense(params["Dense_1"], x)
 
     def read():
         images, labels = read_images("mnist5k")
         return (images / 255).astype(np.float32)[..., None], labels
 
-    shapes = networks.shapes_of(
+    shapes = _networks.shapes_of(
         Conv_0={"kernel": (5, 5, 1, 8), "bias": (8,)},
         Conv_1={"kernel": (3, 3, 8, 16), "bias": (16,)},
         Dense_0={"kernel": (7 * 7 * 16, 64), "bias": (64,)},
         Dense_1={"kernel": (64, 10), "bias": (10,)},
     )
-    return _image_task("MNIST-5k", networks.Network(shapes, compute), read)
+    return _image_task("MNIST-5k", _networks.Network(shapes, compute), read)
 
 
 def digits() -> Task:
@@ -88,16 +88,18 @@ def digits() -> Task:
     """
 
     def compute(params, x):  # [B, 64]
-        hidden = jax.nn.relu(networks.dense(params["Dense_1"], x))
-        return networks.dense(params["Dense_0"], hidden)
+        hidden = jax.nn.relu(_networks.dense(params["Dense_1"], x))
+        return _networks.dense(params["Dense_0"], hidden)
 
     def read():
         images, labels = read_images("digits")
         return (images.reshape(-1, 64) / 16).astype(np.float32), labels
 
     # The output layer is named Dense_0, because saved runs use that name.
-    shapes = networks.shapes_of(
+    shapes = _networks.shapes_of(
         Dense_0={"kernel": (64, 10), "bias": (10,)},
         Dense_1={"kernel": (64, 64), "bias": (64,)},
     )
-    return _image_task("scikit-learn's digits", networks.Network(shapes, compute), read)
+    return _image_task(
+        "scikit-learn's digits", _networks.Network(shapes, compute), read
+    )

@@ -15,12 +15,12 @@ import optax
 from bagua_jax._internal import precision
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.tasks import _chunks
+from bagua_jax.experiments.tasks._corpus import Corpus, read_corpus
+from bagua_jax.experiments.tasks._gpt import GPT, GPT_1B, recomputed
+from bagua_jax.experiments.tasks._networks import Network, dense, layer_norm, shapes_of
 from bagua_jax.experiments.tasks._tokens import with_tokens
 from bagua_jax.experiments.tasks.base import Task
-from bagua_jax.experiments.tasks.corpus import Corpus, read_corpus
 from bagua_jax.experiments.tasks.data import Data, generator
-from bagua_jax.experiments.tasks.gpt import GPT, GPT_1B, recomputed
-from bagua_jax.experiments.tasks.networks import Network, dense, layer_norm, shapes_of
 
 __all__ = [
     "Chapter",

@@ -20,8 +20,8 @@ from collections.abc import Iterator, Sequence
 import jax
 import numpy as np
 
+from bagua_jax._internal.patches.numpy_constants import enable_x64
 from bagua_jax._internal.warning import warn
-from bagua_jax._internal.workarounds.numpy_constants import enable_x64
 from bagua_jax.theory._derived import conditioning, edge, rounds, traffic
 from bagua_jax.theory._derived import target as targets
 from bagua_jax.theory._derived.model import Code, Model

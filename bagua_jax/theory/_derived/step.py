@@ -18,7 +18,7 @@ from numpy.typing import ArrayLike
 from bagua_jax._internal import structures
 from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs import draws, forms, kinds, rewriting
-from bagua_jax._internal.workarounds.numpy_constants import without_float64
+from bagua_jax._internal.patches.numpy_constants import without_float64
 from bagua_jax.theory._by_name import AXIS, update
 from bagua_jax.theory._derived.rows import Rows
 from bagua_jax.theory.problems import Quadratic

@@ -8,7 +8,7 @@ import numpy as np
 from jax.core import eval_jaxpr
 
 from bagua_jax._internal.jaxprs import forms
-from bagua_jax._internal.workarounds.numpy_constants import enable_x64, without_float64
+from bagua_jax._internal.patches.numpy_constants import enable_x64, without_float64
 from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.theory._derived.step import has_narrow_floats
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from bagua_jax._internal.workarounds.numpy_constants import enable_x64, without_float64
+from bagua_jax._internal.patches.numpy_constants import enable_x64, without_float64
 from bagua_jax.theory._derived.step import (
     NoPredictionError,
     has_rounded_constants,

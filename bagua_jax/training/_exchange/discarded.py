@@ -23,7 +23,7 @@ from jax.extend.core import (
 )
 from jax.interpreters import ad, batching, mlir, partial_eval
 
-from bagua_jax._internal import jaxprs, warning, wasted
+from bagua_jax._internal import jaxprs, unused_arrays, warning
 from bagua_jax._internal.jaxprs import forms
 
 Communicate = Callable[[Sequence[int], list, list], tuple]
@@ -213,7 +213,7 @@ class Watch:
 
     def __init__(self, names: Sequence[str], params: Sequence[Any], caller: str):
         """Take the name and the parameter of each gradient, and the warning's start."""
-        self._leaves = list(map(wasted.Leaf.of, names, params))
+        self._leaves = list(map(unused_arrays.Leaf.of, names, params))
         self._caller = caller
         self._all = tuple(range(len(names)))
         self._sent: tuple[int, ...] = ()
@@ -231,7 +231,7 @@ class Watch:
 
     def _check_used(self, used: tuple[int, ...]) -> None:
         unused = [self._leaves[i] for i in sorted({*self._sent} - {*used})]
-        listed = wasted.describe(unused, [self._leaves[i] for i in used])
+        listed = unused_arrays.describe(unused, [self._leaves[i] for i in used])
         if not listed:
             return
         warning.warn(

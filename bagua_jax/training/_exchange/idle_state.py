@@ -4,7 +4,7 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from bagua_jax._internal import warning, wasted
+from bagua_jax._internal import unused_arrays, warning
 
 
 def warn_if_large(
@@ -25,10 +25,10 @@ def warn_if_large(
         if owner := _owner(entry, sizes):
             x = state[entry]
             sizes[owner] += math.prod(x.shape[1:]) * x.dtype.itemsize
-    leaves = [wasted.Leaf(name, sizes[name]) for name in names]
+    leaves = [unused_arrays.Leaf(name, sizes[name]) for name in names]
     unused = [leaves[i] for i in idle if leaves[i].size]
     used = [leaf for i, leaf in enumerate(leaves) if i not in idle]
-    if listed := wasted.describe(unused, used, "on each worker"):
+    if listed := unused_arrays.describe(unused, used, "on each worker"):
         warning.warn(
             f"{caller}: state= keeps error feedback or other arrays for parameters "
             f"that this call does not exchange, such as frozen ones: {listed}. Unless "

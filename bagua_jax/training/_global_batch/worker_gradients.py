@@ -3,7 +3,6 @@
 import operator
 import sys
 from collections.abc import Callable, Mapping
-from types import CodeType, FrameType
 from typing import Any
 
 import jax
@@ -13,6 +12,7 @@ from jax.core import Tracer
 
 from bagua_jax import processes
 from bagua_jax._internal import warning
+from bagua_jax._internal.patches import norm_callers
 from bagua_jax.training import loops
 from bagua_jax.training._exchange.grid import Grid
 from bagua_jax.training._exchange.signatures import is_nnx
@@ -155,7 +155,6 @@ def take_for_exchange(gradient: WorkerGradient) -> jax.Array:
     return gradient.workers
 
 
-_SUMS = {"sum", "vdot", "reduce"}  # also with "tree_" in front
 _NUMERIC_TYPES = (jax.Array, np.ndarray, np.generic, int, float, complex)
 
 
@@ -281,7 +280,8 @@ class Models:
 
     def tree_flatten_with_keys(self) -> tuple[tuple[Any, ...], None]:
         """Return the children with their keys, for ``jax.tree``."""
-        _refuse_norm(self, sys._getframe().f_back)
+        if name := norm_callers.find():
+            _refuse_norm(self, name)
         return ((jax.tree_util.GetAttrKey("each"), self.each),), None
 
     @classmethod
@@ -299,26 +299,8 @@ def _is_of_one_process(x: Any) -> bool:
     return getattr(x, "is_fully_addressable", True)
 
 
-def _refuse_norm(models: Models, frame: FrameType | None) -> None:
-    """Raise if a function that takes a norm walks the tree.
-
-    It gets ordinary arrays [n, ...], so only its code shows what it does with them.
-    """
-    is_walked, is_optax = False, False
-    while frame is not None:
-        module, name = frame.f_globals.get("__name__", ""), frame.f_code.co_name
-        is_optax |= module.startswith("optax.")
-        if module.startswith("jax._src.tree"):
-            is_walked |= name.startswith("tree_")  # jax.jit only flattens its arguments
-        elif not is_walked or (is_optax and not module.startswith("optax.")):
-            return
-        elif _takes_a_norm(frame.f_code):
-            break
-        elif not is_optax and not name.startswith("<"):
-            return
-        frame = frame.f_back
-    else:
-        return
+def _refuse_norm(models: Models, name: str) -> None:
+    """Raise if there are several models; ``name`` is the function that takes a norm."""
     shapes = [getattr(x, "shape", ()) for x in jax.tree.leaves(models.each)]
     if (n := max((shape[0] for shape in shapes if shape), default=1)) > 1:
         raise ValueError(
@@ -328,21 +310,6 @@ def _refuse_norm(models: Models, frame: FrameType | None) -> None:
             "keep your plain parameters, and wrap the step: "
             "bagua_jax.local_training(train_step, algorithm, workers, params=...)."
         )
-
-
-def _takes_a_norm(code: CodeType) -> bool:
-    """Return whether a function calls ``linalg.norm``, or takes a sum and a root.
-
-    A whole step, which differentiates, may do so with other arrays.
-    """
-    codes = [code]
-    for each in codes:  # also its lambdas and comprehensions
-        inner = [x for x in each.co_consts if isinstance(x, CodeType)]
-        codes += [x for x in inner if x.co_name.startswith("<")]
-    calls = {name.removeprefix("tree_") for x in codes for name in x.co_names}
-    has_root = "sqrt" in calls or any(0.5 in x.co_consts for x in codes)
-    is_norm = {"linalg", "norm"} <= calls or (has_root and calls & _SUMS)
-    return bool(is_norm) and not calls & {"grad", "value_and_grad"}
 
 
 def refuse_objects(models: Any, caller: str) -> None:

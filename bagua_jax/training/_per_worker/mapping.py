@@ -17,7 +17,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import remainders, replication
 from bagua_jax._internal.jaxprs import forms
-from bagua_jax._internal.workarounds import nested_maps
+from bagua_jax._internal.patches import nested_maps
 from bagua_jax._internal.workarounds.fusion import are_buckets_ordered
 from bagua_jax.primitives import _packed, on_nodes, varying_axes, worker_local
 from bagua_jax.training._per_worker import convolutions, meshes

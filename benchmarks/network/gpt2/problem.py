@@ -51,7 +51,7 @@ def prepare(settings: Settings, folder: Path) -> None:
 
     The text is the King James Bible. Every tenth chapter is held out.
     """
-    from bagua_jax.experiments.tasks import corpus, text
+    from bagua_jax.experiments.tasks import _corpus, text
 
     if settings.model == RANDOM:
         _write_random_checkpoint(folder)
@@ -68,7 +68,7 @@ def prepare(settings: Settings, folder: Path) -> None:
     for name, part in parts.items():
         file = folder / f"{name}.txt"
         file.write_text("\n".join(part), "utf-8")
-        sections = corpus.read_corpus(str(file), tokenizer, settings.length).sections
+        sections = _corpus.read_corpus(str(file), tokenizer, settings.length).sections
         np.save(folder / f"{name}.npy", np.concatenate(sections).astype(np.int32))
     (folder / "settings.json").write_text(json.dumps(settings._asdict()))
 

@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from bagua_jax._internal.old_versions.runs import files, meanings
+from bagua_jax._internal.old_versions.runs import files, old_defaults
 
 _PERMUTE = "collective-permute"
 
@@ -102,7 +102,7 @@ def is_sampled(run: Facts) -> bool:
 def has_idle_clients(run: Facts) -> bool:
     """Whether only some workers train at a time."""
     share = run["participation"]
-    return share is not None and not meanings.is_everyone(share, run["workers"])
+    return share is not None and not old_defaults.is_everyone(share, run["workers"])
 
 
 @_derived

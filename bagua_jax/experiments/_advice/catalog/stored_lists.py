@@ -43,5 +43,5 @@ def write(tables: dict[str, dict[str, Any]]) -> None:
 
 
 def _algorithm_files() -> str:
-    files = (Path(__file__).parents[2] / "algorithms").glob("[!_]*.py")
+    files = (Path(__file__).parents[3] / "algorithms").glob("[!_]*.py")
     return " ".join(sorted(path.stem for path in files))

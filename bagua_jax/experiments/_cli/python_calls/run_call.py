@@ -9,8 +9,8 @@ from typing import Any
 
 import jax
 
+from bagua_jax._internal.patches.numpy_constants import set_x64
 from bagua_jax._internal.warning import warn
-from bagua_jax._internal.workarounds.numpy_constants import set_x64
 from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments._cli import run as run_command
 from bagua_jax.experiments._cli import sweep as sweep_command

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any
 
 import jax
 
-from bagua_jax._internal.workarounds.numpy_constants import enable_x64
+from bagua_jax._internal.patches.numpy_constants import enable_x64
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import Conditions, ConfigError, quote
 from bagua_jax.experiments._digests import caches

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax._internal.workarounds.numpy_constants import set_x64
+from bagua_jax._internal.patches.numpy_constants import set_x64
 from bagua_jax.experiments._config import Conditions
 
 

@@ -16,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
-from bagua_jax._internal.workarounds.numpy_constants import enable_x64
+from bagua_jax._internal.patches.numpy_constants import enable_x64
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._setup.data import inputs

@@ -9,7 +9,7 @@ import jax
 from jax.sharding import AbstractMesh, NamedSharding
 
 from bagua_jax._internal import mesh_axes
-from bagua_jax._internal.workarounds import uneven_types
+from bagua_jax._internal.patches import uneven_types
 from bagua_jax.training._local.arrays import placing
 
 

@@ -6,7 +6,7 @@ outer step spoils a statistic.
 
 from collections.abc import Collection, Mapping, Sequence
 
-from bagua_jax._internal import warning, wasted
+from bagua_jax._internal import unused_arrays, warning
 from bagua_jax.training._local.analysis.tracing import Ordinary
 from bagua_jax.training._local.arrays import trees
 
@@ -76,12 +76,12 @@ def outer_step_refusal(ordinary: Ordinary, arrays: Sequence[int]) -> ValueError:
 
 def _listed(ordinary: Ordinary, params: Sequence[int], frozen: Collection[int]) -> str:
     leaves = [
-        wasted.Leaf(f"state{name}", t.size * t.dtype.itemsize)
+        unused_arrays.Leaf(f"state{name}", t.size * t.dtype.itemsize)
         for name, t in zip(ordinary.form.names(), ordinary.types, strict=True)
     ]
     unused = [leaves[k] for k in params if k in frozen]
     trained = [leaves[k] for k in params if k not in frozen]
-    return wasted.describe(unused, trained, "on each worker")
+    return unused_arrays.describe(unused, trained, "on each worker")
 
 
 def _cure_for_nnx(ordinary: Ordinary) -> str:

@@ -26,8 +26,8 @@ from typing import Any
 
 import numpy as np
 
+from bagua_jax._internal.patches import loaded_programs
 from bagua_jax._internal.system import durable, locks
-from bagua_jax._internal.workarounds import loaded_programs
 
 # This text marks a program with its world number. It has a fixed length, so that it can
 # be replaced in stored programs.

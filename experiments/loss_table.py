@@ -8,7 +8,7 @@ import numpy as np
 from bagua_jax.experiments._config import ConfigError, ExperimentConfig, Run
 from bagua_jax.experiments._setup import catalog, sweep
 from bagua_jax.experiments.runs.finished import Finished, flat
-from bagua_jax.experiments.studies.trials import Trial, Trials, climb, neighbors
+from experiments.trials import Trial, Trials, climb, neighbors
 
 __all__ = ["ALONE", "BUDGET", "Row", "measure"]
 

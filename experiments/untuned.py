@@ -25,9 +25,9 @@ from bagua_jax.experiments._config import (
 )
 from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments._setup.examples import EXAMPLES, SPECIAL_CASES
-from bagua_jax.experiments.studies import articles
-from bagua_jax.experiments.studies.trials import Trials
 from bagua_jax.experiments.tasks import text
+from experiments import articles
+from experiments.trials import Trials
 
 _WORDS = 1024
 _WINDOW = 16

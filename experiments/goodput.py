@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from bagua_jax.experiments.studies import articles
+from experiments import articles
 
 __all__ = ["Costs", "Failure", "Recovery", "draw", "expected", "goodput", "main"]
 
@@ -173,7 +173,7 @@ cost in loss is in [Losses at equal tokens](side_by_side.md). Their exchanges ar
 assumed to overlap with compute, and their hub never fails. Real failures are often
 correlated. The library has not been run on clusters of these sizes.
 
-**Repeat it** with `python -m bagua_jax.experiments.studies.goodput`. Flags such as
+**Repeat it** with `python -m experiments.goodput`. Flags such as
 `--restart 120` set the costs. For a list of your own, add
 `--failures log.csv --hosts 64 --days 30`, with times in seconds:
 

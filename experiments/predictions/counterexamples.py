@@ -7,7 +7,7 @@ import numpy as np
 
 from bagua_jax import algorithms, compressors
 from bagua_jax.experiments.studies.measure import AXIS, average, simulate, with_sgd
-from bagua_jax.experiments.studies.predictions.rows import AT_MOST, exact, identity, row
+from experiments.predictions.rows import AT_MOST, exact, identity, row
 
 __all__: list[str] = []
 

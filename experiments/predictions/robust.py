@@ -7,7 +7,7 @@ import numpy as np
 
 from bagua_jax import aggregators
 from bagua_jax.experiments.studies.measure import average
-from bagua_jax.experiments.studies.predictions.rows import Rule, add, exact, row
+from experiments.predictions.rows import Rule, add, exact, row
 
 __all__: list[str] = []
 

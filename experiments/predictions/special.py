@@ -13,8 +13,9 @@ import optax
 from bagua_jax import algorithms, compressors, theory, topologies
 from bagua_jax.experiments.studies.measure import AXIS, average, simulate, with_sgd
 from bagua_jax.experiments.studies.predictions.channels import additive, bernoulli
-from bagua_jax.experiments.studies.predictions.mean_square import choco_gossip
-from bagua_jax.experiments.studies.predictions.rows import (
+from bagua_jax.theory import compression, mixing, modes, moments, rates
+from experiments.predictions.mean_square import choco_gossip
+from experiments.predictions.rows import (
     AT_MOST,
     SIDES,
     Rule,
@@ -23,7 +24,6 @@ from bagua_jax.experiments.studies.predictions.rows import (
     join,
     row,
 )
-from bagua_jax.theory import compression, mixing, modes, moments, rates
 
 __all__: list[str] = []
 

@@ -1,6 +1,6 @@
 """Compatibility of compressors and algorithms: the end of docs/compressors.md.
 
-``python -m bagua_jax.experiments.studies.fits`` combines every algorithm that takes a
+``python -m experiments.fits`` combines every algorithm that takes a
 compressor with a compressor of each class, traces a step, and writes the outcome.
 """
 
@@ -172,7 +172,7 @@ def outcome(
 _HEADING = "## Which algorithm accepts which compressor"
 _SECTION = """{heading}
 
-<!-- `python -m bagua_jax.experiments.studies.fits` writes this section. -->
+<!-- `python -m experiments.fits` writes this section. -->
 
 Algorithms check a compressor only by its facts (`CompressorFacts`), in
 [`bagua_jax.compressors.compatibility`](../bagua_jax/compressors/compatibility.py). The
@@ -216,7 +216,7 @@ def to_markdown() -> str:
 
     The text before that section is that of the manual, which only a checkout has.
     """
-    page = Path(__file__).parents[3] / _PAGE
+    page = Path(__file__).parents[1] / _PAGE
     return _with_section(page.read_text("utf-8") if page.exists() else _WITHOUT_MANUAL)
 
 

@@ -11,7 +11,7 @@ import optax
 
 from bagua_jax import aggregators, algorithms, compressors, theory, topologies
 from bagua_jax.experiments.studies.measure import AXIS, simulate, with_sgd
-from bagua_jax.experiments.studies.predictions.rows import add, exact, identity, row
+from experiments.predictions.rows import add, exact, identity, row
 
 __all__: list[str] = []
 

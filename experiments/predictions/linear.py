@@ -12,7 +12,7 @@ import optax
 
 from bagua_jax import algorithms, compressors, theory, topologies
 from bagua_jax.experiments.studies.measure import AXIS, average, simulate
-from bagua_jax.experiments.studies.predictions.rows import SIDES, Rule, add, exact
+from experiments.predictions.rows import SIDES, Rule, add, exact
 
 __all__ = ["CASES", "Case", "energies"]
 

@@ -19,7 +19,10 @@ import optax
 
 from bagua_jax import virtual
 from bagua_jax.experiments.studies.measure import Estimate, average
-from bagua_jax.experiments.studies.predictions.rows import (
+from bagua_jax.network import ShiftedExponential
+from bagua_jax.theory import asynchrony, moments
+from bagua_jax.virtual.replicas import Kind
+from experiments.predictions.rows import (
     AT_MOST,
     SIDES,
     Rule,
@@ -28,9 +31,6 @@ from bagua_jax.experiments.studies.predictions.rows import (
     join,
     row,
 )
-from bagua_jax.network import ShiftedExponential
-from bagua_jax.theory import asynchrony, moments
-from bagua_jax.virtual.replicas import Kind
 
 __all__: list[str] = []
 

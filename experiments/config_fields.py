@@ -1,6 +1,6 @@
 """The tables of config fields in docs/configs.md, from the config's own dataclasses.
 
-``python -m bagua_jax.experiments._advice.catalog.fields`` writes them into the page.
+``python -m experiments.config_fields`` writes them into the page.
 """
 
 import dataclasses

@@ -16,9 +16,9 @@ from bagua_jax.experiments.studies.measure import (
     with_sgd,
 )
 from bagua_jax.experiments.studies.predictions.channels import bernoulli
-from bagua_jax.experiments.studies.predictions.rows import SIDES, Rule, add, join
 from bagua_jax.theory import mixing, modes, moments
 from bagua_jax.theory.compression import Message
+from experiments.predictions.rows import SIDES, Rule, add, join
 
 __all__ = ["RATES", "Setting"]
 

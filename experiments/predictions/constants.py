@@ -8,7 +8,7 @@ import numpy as np
 
 from bagua_jax import compressors, theory, topologies
 from bagua_jax.experiments.studies.measure import Estimate, average, simulate, with_sgd
-from bagua_jax.experiments.studies.predictions.rows import (
+from experiments.predictions.rows import (
     Rule,
     add,
     exact,

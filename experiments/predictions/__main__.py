@@ -1,4 +1,4 @@
-"""``python -m bagua_jax.experiments.studies.predictions``: check and write all rows."""
+"""``python -m experiments.predictions``: check and write all rows."""
 
 import argparse
 import json
@@ -10,11 +10,11 @@ from pathlib import Path
 import jax
 import numpy as np
 
-from bagua_jax.experiments.studies.predictions import ROWS, SIGMAS, Verdict, check
+from experiments.predictions import ROWS, SIGMAS, Verdict, check
 
 __all__ = ["main", "report"]
 
-_COMMAND = "python -m bagua_jax.experiments.studies.predictions"
+_COMMAND = "python -m experiments.predictions"
 _COLUMNS = ("row", "claim", "predicted", "measured", "off", "s", "agrees")
 
 

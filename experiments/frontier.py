@@ -1,6 +1,6 @@
 """Compare the losses of methods after training on the same number of tokens.
 
-``python -m bagua_jax.experiments.studies.frontier`` trains the first quarter of the
+``python -m experiments.frontier`` trains the first quarter of the
 steps synchronously, tunes each method of the config ``loss_table`` from there
 (:mod:`.loss_table`), and writes the page experiments/findings/side_by_side.md. It stops
 after 40 minutes at most; run the same command again to continue.
@@ -24,10 +24,10 @@ from bagua_jax.experiments._setup import catalog, sweep
 from bagua_jax.experiments._step import devices
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs.finished import Finished
-from bagua_jax.experiments.studies import _untuned, articles
-from bagua_jax.experiments.studies.loss_table import ALONE, BUDGET, Row, measure
-from bagua_jax.experiments.studies.trials import OutOfTime, Trials
 from bagua_jax.network import GBIT, Link, Network
+from experiments import articles, untuned
+from experiments.loss_table import ALONE, BUDGET, Row, measure
+from experiments.trials import OutOfTime, Trials
 
 __all__ = ["NETWORKS", "Curve", "main", "race", "step_seconds"]
 
@@ -223,7 +223,7 @@ chooses the setting, and other seeds have no part in the choice.
 ## Repeat it
 
 ```bash
-python -m bagua_jax.experiments.studies.frontier --config {config} --out again
+python -m experiments.frontier --config {config} --out again
 ```
 
 The command stops between two runs, within `--minutes` (40), and continues when it is
@@ -407,7 +407,7 @@ powersgd treats the stacked matrices of all layers as one. The study needs 250 M
   mkdir corpus
   tar -xOf /usr/src/linux-source-6.12.tar.xz --wildcards '*.c' | head -c 250M |
     split -C 50M --additional-suffix=.txt - corpus/
-  python -m bagua_jax.experiments.studies.frontier --config loss_table_gpu \\
+  python -m experiments.frontier --config loss_table_gpu \\
     --text corpus --minutes 25
 
 No run starts that would end after the limit, judging by the longest one. The exit
@@ -448,12 +448,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         if reason := rows[_REFERENCE].unranked:
             raise RunError(f"{_REFERENCE}: {reason}. Lower the learning rate.")
         is_published = given.config == "loss_table" and not flags
-        untuned = _untuned.section(_untuned.measure(trials)) if is_published else ""
+        section = untuned.section(untuned.measure(trials)) if is_published else ""
     except (ConfigError, RunError, OutOfTime) as error:
         print(error, file=sys.stderr)
         return 3 if isinstance(error, OutOfTime) else 2
     figure = f"frontier{suffix}.png"
-    articles.write(page, _page(rows, trials, figure, given.budget, untuned))
+    articles.write(page, _page(rows, trials, figure, given.budget, section))
     _plot_losses(rows, given.out / "figures" / figure)
     return 0
 

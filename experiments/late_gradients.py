@@ -10,8 +10,8 @@ import optax
 
 from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments._step import devices
-from bagua_jax.experiments.studies import articles
-from bagua_jax.experiments.studies.trials import OutOfTime, Trial, Trials, climb
+from experiments import articles
+from experiments.trials import OutOfTime, Trial, Trials, climb
 
 __all__ = ["extrapolated", "main", "measure"]
 
@@ -70,7 +70,7 @@ def measure(trials: Trials) -> Results:
 
 def _algorithm_configs(name: str, delay: int, ahead: int):
     optimizer = {
-        "name": "bagua_jax.experiments.studies.late_gradients:extrapolated",
+        "name": "experiments.late_gradients:extrapolated",
         "learning_rate": f"cosine({_RATES[name]}, warmup_steps=30)",
         "muon": name == "Muon",
         "ahead": ahead,
@@ -114,7 +114,7 @@ The model is small and the runs are short. Momentum is not tuned: Adam has
 0.9, and Muon 0.95 in Nesterov's form, which itself looks ahead. Muon also trains the
 embeddings. The gradients of the last steps never arrive.
 
-**Repeat it** with `python -m bagua_jax.experiments.studies.late_gradients --out again`.
+**Repeat it** with `python -m experiments.late_gradients --out again`.
 [late_gradients.json](late_gradients.json) has every run. Measured on {machine}.
 """
 

@@ -265,7 +265,8 @@ def test_two_fields_give_a_heat_map(ratios, compare):
 
 def test_a_lucky_single_seed_is_not_the_best_of_a_sweep(made):
     runs = [made(1, {RATE: 1}), *(made(0.5 + s, {RATE: 2}, seed=s) for s in range(3))]
-    assert sweep.best(sweep.settings(runs, [RATE]))["a"].values == {RATE: 2}
+    table = standings(runs)
+    assert table.grid.value(table.chosen["a"], RATE) == 2
 
 
 def test_an_exact_tie_has_one_winner_in_any_order(made):
@@ -552,17 +553,19 @@ def test_one_client_is_not_the_share_of_all_clients(lab, compare):
 
 def test_a_sweep_sorts_counts_of_clients_as_numbers(made):
     runs = [made(1, {"participation": x}) for x in (10, 1.0, 2)]
-    rows = sweep.settings(runs, ["participation"])
-    assert [row.values["participation"] for row in rows] == [1.0, 2, 10]
+    rows = sweep._rows(standings(runs), ["participation"])
+    assert [row["participation"] for row in rows.values()] == [1.0, 2, 10]
 
 
-def test_the_file_of_a_sweep_gives_an_exact_tie_to_its_first_row(lab, figures):
+def test_the_file_of_a_sweep_breaks_an_exact_tie_as_its_table_does(lab, figures):
     path = lab.config(where="simulate", algorithms=["gradient_allreduce"], steps=2)
     words = "sweep", path, "--output", str(lab.root / "runs"), "--grid"
-    assert lab.main(*words, "clip_after=null,1e9")[0] == 0
+    status, out, _ = lab.main(*words, "clip_after=null,1e9")
     rows = json.loads(next(lab.root.rglob("sweep.json")).read_bytes())["settings"]
-    assert rows[0]["mean"] == rows[1]["mean"]
-    assert [row["best"] for row in rows] == [True, False]
+    assert status == 0 and rows[0]["mean"] == rows[1]["mean"]
+    marks = re.findall(r"(?m)^gradient_allreduce ([+ ]) ", out)
+    assert sorted(marks) == [" ", "+"]
+    assert [row["best"] for row in rows] == [mark == "+" for mark in marks]
 
 
 def test_partitions_keep_their_own_lines_along_workers(made, compare):

@@ -10,11 +10,13 @@ import pytest
 import bagua_jax
 from bagua_jax.experiments import load
 from bagua_jax.experiments._cli.shared import base
-from bagua_jax.experiments._reports import report, sweep
+from bagua_jax.experiments._reports import report
 from bagua_jax.experiments._reports.drawing import aligned
 from bagua_jax.experiments._reports.html import page
 from bagua_jax.experiments._reports.other_logs.curves_from_files import read_curve
 from bagua_jax.experiments._reports.quality import direction
+from bagua_jax.experiments._reports.results.standings import Standings
+from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments.runs.finished import Finished
 
 RATE = "optimizer.learning_rate"
@@ -99,8 +101,8 @@ def test_each_condition_has_its_own_best_rate(made, compare, field, until):
     assert [row["final loss"] for row in rows] == ["1", "2", "1.25", "2.25"]
     assert [row["best"] for row in rows] == ["True", "True", "False", "False"]
     assert legend == [f"{a}, {field.replace('_', ' ')} {x}" for a in "ab" for x in "12"]
-    chosen = sweep.best(sweep.settings(runs, [field, RATE]))
-    assert [own.values[RATE] for own in chosen.values()] == [1, 2, 1, 2]
+    table = Standings.of_groups(seeds.grouped(runs), "eval/loss")
+    assert [table.grid.value(x, RATE) for x in table.chosen.values()] == [1, 2, 1, 2]
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from bagua_jax._internal.system.own_code import is_own_file
 
 _MAX_FILES = 10_000
 _is_only_read: dict[str, bool] = {}
-commands: list[object] = []
-"""The commands that are running. Their files are not the script's."""
+commands: list[Any] = []
+"""The running commands, the innermost last. Their files are not the script's."""
 
 
 def note(event: str, args: tuple[Any, ...]) -> None:

@@ -110,12 +110,10 @@ class Candidate(NamedTuple):
         return float(ends[exchanges[exchanges >= step].min(initial=len(ends) - 1)])
 
 
-_known_exchanges: dict[str, np.ndarray] = caches.new()
-
-
 def _exchanges(run: Run) -> np.ndarray:
     """Return 0, and the numbers of the steps that may end with an exchange."""
-    if run.key not in _known_exchanges:
+    known: dict[str, np.ndarray] = caches.command().exchanging_steps
+    if run.key not in known:
         task, steps = inputs.task_of(run), np.arange(1, run.steps + 1)
         params = jax.eval_shape(task.init, jax.random.key(0))
         with accepting_zeros():
@@ -123,8 +121,8 @@ def _exchanges(run: Run) -> np.ndarray:
         if found:
             sends = np.array([kind.links.uplink != 0 for kind in found.kinds])
             steps = steps[sends[found.table.order[: run.steps]]]
-        _known_exchanges[run.key] = np.r_[0, steps]
-    return _known_exchanges[run.key]
+        known[run.key] = np.r_[0, steps]
+    return known[run.key]
 
 
 # --- time and traffic ---

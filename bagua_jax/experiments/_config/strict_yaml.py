@@ -27,7 +27,6 @@ __all__ = [
     "write_yaml",
 ]
 
-_parsed: dict[str, Any] = caches.new()  # a sweep reads each config several times
 
 MAX_BYTES = 65_536
 """Maximum size of a document; the package's largest config has about 2,400 bytes."""
@@ -105,9 +104,10 @@ def read_yaml(text: str, source: str = "config") -> Any:
     """
     if not caches.is_in_a_command():
         return _parse(text, source)
-    if text not in _parsed:
-        _parsed[text] = _parse(text, source)
-    return copy.deepcopy(_parsed[text])
+    known: dict[str, Any] = caches.command().yaml_texts
+    if text not in known:
+        known[text] = _parse(text, source)
+    return copy.deepcopy(known[text])
 
 
 def _parse(text: str, source: str) -> Any:

@@ -51,11 +51,6 @@ class Counted:
     expected: list[list[str]]  # for each kind, the costs that depend on stated shares
 
 
-# The runs of a sweep share them.
-_traces: dict[Any, "Trace"] = caches.new()
-_timetables: dict[Any, Counted | None] = caches.new()
-
-
 def link_facts(
     run: Run, task: Task, params: Any, recorded: Collection[str] = ()
 ) -> dict[str, Any]:
@@ -179,10 +174,11 @@ def timetable(run: Run, task: Task, params: Any) -> Counted | None:
     # A user's method may choose its periods by the learning rate, or by its seed.
     differs = names.is_own(run.algorithm.name) and _numbers(run) != trace.numbers
     key = trace, run.steps, differs and _numbers(run)
-    if key not in _timetables:
+    known: dict[Any, Counted | None] = caches.command().timetables
+    if key not in known:
         trace = Trace(run, task, params) if differs else trace
-        _timetables[key] = trace.timetable(run)
-    return _timetables[key]
+        known[key] = trace.timetable(run)
+    return known[key]
 
 
 def _stated_warmup(run: Run) -> int:
@@ -206,9 +202,10 @@ def shared_trace(run: Run, task: Task, params: Any) -> "Trace":
     }
     shapes = jax.tree.flatten(_shapes(params))
     key = entry.factory, repr((options, run.shape, shapes, layers))
-    if key not in _traces:
-        _traces[key] = Trace(run, task, params)
-    return _traces[key]
+    known: dict[Any, Trace] = caches.command().cost_traces
+    if key not in known:
+        known[key] = Trace(run, task, params)
+    return known[key]
 
 
 def _shapes(params: Any) -> Any:

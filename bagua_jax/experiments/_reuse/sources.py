@@ -20,6 +20,7 @@ from bagua_jax.experiments._config import Run, own_code
 from bagua_jax.experiments._config import paths as _paths
 from bagua_jax.experiments._digests import code as _code
 from bagua_jax.experiments._digests import files as _digests
+from bagua_jax.experiments._digests.caches import UNKNOWN
 from bagua_jax.experiments._digests.files import Digests, Files
 from bagua_jax.experiments._setup.data import inputs, precision, split_seed
 from bagua_jax.experiments._store import integrity
@@ -213,7 +214,7 @@ def listed(names: Iterable[str]) -> str:
 
 
 def _is_unknown(digest: str) -> bool:
-    return digest.startswith(_code.UNKNOWN)
+    return digest.startswith(UNKNOWN)
 
 
 def is_code(name: str) -> bool:

@@ -37,9 +37,6 @@ from bagua_jax.processes.facts import code_identity
 _ALWAYS_USED = "jax", "jaxlib", "numpy", "optax", "scipy"
 _ANY = {"seed": 0, "learning_rate": 0.5}
 
-_programs: dict[tuple, Trace] = caches.new()
-_tasks: dict[tuple, tuple[Digest, str]] = caches.new()
-_needs_numbers: dict[tuple, bool] = caches.new()
 
 _Place = tuple[str, str]  # as in scalars.with_inputs
 
@@ -83,11 +80,12 @@ def _shared_program(run: Run, task: Task, inputs: Inputs, test: Any) -> Trace:
     """Trace for any seed and learning rate, unless Python's code needs their values."""
     general, places = _for_any_numbers(run)
     key = task.init, repr(general.identity)
-    if places and key not in _needs_numbers:
+    needs_numbers: dict[tuple, bool] = caches.command().needs_numbers
+    if places and key not in needs_numbers:
         try:
             return _program(general, places, task, inputs, test)
         except Exception:  # any other error comes again below
-            _needs_numbers[key] = True
+            needs_numbers[key] = True
     special, _ = _for_any_numbers(run, but=places)
     return _program(special, [], task, inputs, test)
 
@@ -142,12 +140,14 @@ def _program(
     shapes = _layout((inputs.batch, test))
     shared = task.init, shapes, run.compute, run.accumulate, jax.enable_x64.value
     setting = digests.of_values(run.identity, places, _layout(inputs))
-    if shared not in _tasks:
-        _tasks[shared] = _of_task(run, task, inputs.batch, test)
-    if (shared, setting) not in _programs:
-        model, evaluation = _tasks[shared]
+    tasks: dict[tuple, tuple[Digest, str]] = caches.command().task_digests
+    if shared not in tasks:
+        tasks[shared] = _of_task(run, task, inputs.batch, test)
+    programs: dict[tuple, Trace] = caches.command().program_digests
+    if (shared, setting) not in programs:
+        model, evaluation = tasks[shared]
         method, state = _of_method(run, places, task, inputs)
-        _programs[shared, setting] = Trace(
+        programs[shared, setting] = Trace(
             task=model.exact,
             method=method.exact,
             data="",
@@ -160,7 +160,7 @@ def _program(
             versions=_versions(model.files | method.files),
             devices="",
         )
-    return _programs[shared, setting]
+    return programs[shared, setting]
 
 
 def _of_task(run: Run, task: Task, batch: Any, test: Any) -> tuple[Digest, str]:

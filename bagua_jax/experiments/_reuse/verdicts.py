@@ -36,8 +36,6 @@ from bagua_jax.experiments.tasks import Task, _fingerprint
 
 _PRECISION = ("jax_enable_x64", "jax_default_matmul_precision")
 
-_presents: dict[tuple, "Present"] = caches.new()
-_drawn: dict[tuple, set[str]] = caches.new()
 _turns: dict[tuple, list[object]] = {}  # the programs of each run in this process
 
 
@@ -178,8 +176,9 @@ class Present:
         """Name the digests that differ every time that they are made."""
         run = self.run
         key = self.task.init, trace.setting
-        if key in _drawn:
-            return _drawn[key]
+        known: dict[tuple, set[str]] = caches.command().drawn_digests
+        if key in known:
+            return known[key]
         drawn: set[str] = set()
         made = self._given or inputs.of(run)
         with float64.if_asked(run), contextlib.suppress(Exception):  # as in `trace`
@@ -190,7 +189,7 @@ class Present:
                 drawn |= traced.of(run, task, data).unequal(trace)
                 if {*map(_fingerprint.of, (made.data, data))} != {made.fingerprint}:
                     drawn.add("data")  # the digest leaves out the rows of a loader
-        return _drawn.setdefault(key, drawn)
+        return known.setdefault(key, drawn)
 
 
 def present(run: Run, given: Inputs | None = None) -> Present:
@@ -198,13 +197,14 @@ def present(run: Run, given: Inputs | None = None) -> Present:
     if given or not caches.is_in_a_command():
         return Present(run, given)
     key = run.folder, run.key, run.label, repr(run.identity), split_seed.seed_of(run)
-    return _presents.setdefault(key, Present(run))
+    known: dict[tuple, Present] = caches.command().presents
+    return known.setdefault(key, Present(run))
 
 
 def _name_of(trace: Trace) -> object:
     """Tell programs apart; code on the host may be another in each command."""
     if trace.opaque:
-        return caches.command()
+        return caches.command().token
     return trace.task, trace.method, trace.data
 
 

@@ -35,9 +35,6 @@ class Needs:
     records: tuple[str, ...] = ()
 
 
-_known: dict[tuple, Needs] = caches.new()  # the runs of a sweep share them
-
-
 def needs_of(run: Run, task: Task) -> Needs:
     """Trace a run's algorithm on the shapes of the task's model.
 
@@ -49,10 +46,11 @@ def needs_of(run: Run, task: Task) -> Needs:
     options = {**run.algorithm.arguments, "seed": None}
     factory = catalog.entry(run.algorithm.name).factory
     key = factory, task.init, repr(options), run.shape, run.taking, run._is_by_size
-    if key not in _known:
+    known: dict[tuple, Needs] = caches.command().needs
+    if key not in known:
         with warnings.catch_warnings(action="ignore"):  # the run shows them
-            _known[key] = _trace(building.endless(run), task)
-    return _known[key]
+            known[key] = _trace(building.endless(run), task)
+    return known[key]
 
 
 def require_no_facts(run: Run, task: Task, setting: str) -> None:

@@ -177,7 +177,6 @@ class Records(NamedTuple):
         return self._replace(records=self.records[:count], checks=self.checks[:count])
 
 
-_parsed: dict[Path, tuple[str, Records]] = caches.new()  # with a digest of the file
 _as_json = json.JSONEncoder(allow_nan=False, check_circular=False).encode
 
 
@@ -263,9 +262,10 @@ def _parse_once(path: Path, text: bytes, run: str) -> Records:
     if not caches.is_in_a_command():
         return _parse_journal(path, text, path.name, run)
     digest = run + _check(text)
-    if path not in _parsed or _parsed[path][0] != digest:
-        _parsed[path] = digest, _parse_journal(path, text, path.name, run)
-    _, journal = _parsed[path]
+    known: dict[Path, tuple[str, Records]] = caches.command().journals
+    if path not in known or known[path][0] != digest:
+        known[path] = digest, _parse_journal(path, text, path.name, run)
+    _, journal = known[path]
     return journal.first(len(journal.records))  # in lists of their own
 
 

@@ -15,9 +15,6 @@ from bagua_jax.experiments._digests import caches
 Records = Sequence[dict[str, Any]]
 _T = TypeVar("_T")
 
-# An entry holds its records, so that no other list can get their id.
-_made: dict[tuple[int, int, str], tuple[Records, Any]] = caches.new()
-
 
 def names(records: Records) -> list[str]:
     """Return the keys of all records, in the order in which they first occur."""
@@ -56,6 +53,7 @@ def _once(records: Records, what: str, make: Callable[[], _T]) -> _T:
     if not caches.is_in_a_command():
         return make()
     key = id(records), len(records), what
-    if key not in _made:
-        _made[key] = records, make()
-    return _made[key][1]
+    known: dict[tuple[int, int, str], tuple[Records, Any]] = caches.command().curves
+    if key not in known:
+        known[key] = records, make()  # so no other list can get their id
+    return known[key][1]

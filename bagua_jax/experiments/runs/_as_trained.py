@@ -56,7 +56,6 @@ def command() -> Iterator[None]:
     """Begin a command, which reads the user's code as it is now; or stay in one."""
     with contextlib.ExitStack() as stack:
         if not caches.is_in_a_command():
-            stack.enter_context(caches.for_a_command())
             stack.enter_context(code.command())
         yield
 

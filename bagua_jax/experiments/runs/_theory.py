@@ -58,9 +58,6 @@ class _Prediction:
     least_loss: float | None  # the task quadratic records no loss
 
 
-_known: dict[str, _Prediction] = caches.new()  # for further seeds and panels
-
-
 def of(runs: Sequence[Result]) -> Records:
     """Return the mean prediction of runs that differ in their seed, within a command.
 
@@ -150,13 +147,14 @@ def _shared_prediction(
     algorithm = run.identity["algorithm"] | {"seed": None}
     of_all = key(run.identity | {"seed": None, "algorithm": algorithm})
     of_seed = key(run.identity)
-    if found := _known.get(of_seed) or _known.get(of_all):
+    known: dict[str, _Prediction] = caches.command().predictions
+    if found := known.get(of_seed) or known.get(of_all):
         return found
     found = _predict(run, task, problem, times)
     # A user's function may draw with NumPy, which no program shows.
     gets_seed = names.is_own(run.algorithm.name) and "seed" in run.algorithm.arguments
     is_of_seed = problem is None or gets_seed or found.curve.has_fixed_draw
-    _known[of_seed if is_of_seed else of_all] = found
+    known[of_seed if is_of_seed else of_all] = found
     return found
 
 

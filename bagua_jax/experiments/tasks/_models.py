@@ -157,7 +157,7 @@ def _traced_once(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]
     def call(key: jax.Array) -> Any:
         if not isinstance(key, Tracer):
             return init(key)
-        command = caches.command()
+        command = caches.command().token
         if command not in jitted:
             jitted.clear()
             jitted[command] = jax.jit(functools.partial(init))  # JAX has no trace of it

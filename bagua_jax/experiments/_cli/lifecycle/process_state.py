@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 
 from bagua_jax.experiments._config import keywords
-from bagua_jax.experiments._digests import caches, code
+from bagua_jax.experiments._digests import code
 from bagua_jax.experiments.config.messages import ConfigError
 
 _CACHE_FOLDER = "jax_compilation_cache_dir"
@@ -43,7 +43,6 @@ def borrowed(show: Callable[..., None], words: Sequence[str] = ()) -> Iterator[N
 
     with (
         _ONE_AT_A_TIME,
-        caches.for_a_command(),
         warnings.catch_warnings(),
         code.command(words),
     ):

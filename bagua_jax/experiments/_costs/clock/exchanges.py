@@ -16,8 +16,6 @@ from bagua_jax.wire import _links, _timetable, _work
 
 _Kinds = tuple[list[_links.Taken], np.ndarray]  # of steps, and the kind of each step
 
-_known: dict[Any, _Kinds] = caches.new()
-
 
 class Exchanges:
     """Reads a run's messages from its traced step.
@@ -45,9 +43,10 @@ class Exchanges:
                 their bytes on a link.
         """
         key = self._trace, steps
-        if key not in _known:
-            _known[key] = self._kinds(steps)
-        kinds, order = _known[key]
+        known: dict[Any, _Kinds] = caches.command().kinds_of_steps
+        if key not in known:
+            known[key] = self._kinds(steps)
+        kinds, order = known[key]
         of_kinds = [*map(self._of_kind, kinds)]
         exchanges = [of_kinds[k] for k in order.tolist()]
         arguments = self._run.algorithm.arguments

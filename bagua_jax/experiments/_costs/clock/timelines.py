@@ -11,8 +11,6 @@ from bagua_jax.experiments._setup import building, server
 from bagua_jax.experiments._setup.data import inputs, precision
 from bagua_jax.experiments._setup.data.feed import feed
 
-_known: dict[str, Timeline] = caches.new()
-
 
 def of(run: Run) -> Timeline:
     """Return a run's timeline; the runs of a command's learning rates share one."""
@@ -21,9 +19,10 @@ def of(run: Run) -> Timeline:
     settings = run.identity | {"optimizer": None}
     if not names.is_own(run.algorithm.name):  # ours send the same at any rate
         settings["algorithm"] = run.identity["algorithm"] | {"learning_rate": None}
-    if (key := repr(settings)) not in _known:
-        _known[key] = _make(run)
-    return _known[key]
+    known: dict[str, Timeline] = caches.command().timelines
+    if (key := repr(settings)) not in known:
+        known[key] = _make(run)
+    return known[key]
 
 
 def _make(run: Run) -> Timeline:

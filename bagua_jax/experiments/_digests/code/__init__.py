@@ -4,7 +4,6 @@ import ast
 import contextlib
 import importlib.machinery
 import importlib.util
-import os
 import sys
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
@@ -12,11 +11,9 @@ from pathlib import Path
 from types import ModuleType
 
 from bagua_jax._internal.system.own_code import is_installed, is_own_file
+from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._digests.code import loaded, usage
 from bagua_jax.experiments._digests.code.source import Source, parse
-
-UNKNOWN = "unknown-"
-"""Begins the digest of code that cannot be compared. The rest names the command."""
 
 with_x64 = weakref.WeakSet[ModuleType]()
 """The modules that turned ``jax_enable_x64`` on when a config imported them."""
@@ -24,43 +21,20 @@ with_x64 = weakref.WeakSet[ModuleType]()
 _LIBRARIES = ("bagua_jax", "jax", "optax")  # configs name them, but they are not yours
 
 
-class _Command:
-    """What one command knows of the modules.
-
-    Attributes:
-        earlier: the names of the modules that were loaded before it.
-        unknown_digest: its digest of all code that cannot be compared.
-        changed: modules that are no known version of their file.
-        sources: the results of :func:`sources_of`.
-        arguments: those of the process, unless they are the command's own words.
-        environment: the environment variables when it began.
-    """
-
-    def __init__(self, earlier: Iterable[str] = (), words: Sequence[str] = ()):
-        given = sys.argv[1:]
-        self.arguments = [] if given == [*words[-len(given) :]] else given
-        self.environment = dict(os.environ)
-        self.earlier = {*earlier}
-        self.unknown_digest = UNKNOWN + os.urandom(8).hex()
-        self.changed: set[str] = set()
-        self.sources = weakref.WeakKeyDictionary[ModuleType, dict[str, Source]]()
-
-
-_commands = [_Command()]
 _scripts = weakref.WeakKeyDictionary[ModuleType, Source]()
 
 
 @contextlib.contextmanager
 def command(words: Sequence[str] = ()) -> Iterator[None]:
-    """Look at the modules again, and then take them as fixed until the block ends."""
-    _commands.append(_Command(sys.modules, words))
-    try:
-        yield
-    finally:
-        ended = _commands.pop()
-        sources = {k: x for known in ended.sources.values() for k, x in known.items()}
-        for name in (sources.keys() & sys.modules.keys()) - ended.changed:
-            loaded.remember(sys.modules[name], sources[name])
+    """Begin a command, which looks at the modules again and takes them as fixed."""
+    with caches.for_a_command(words) as begun:
+        try:
+            yield
+        finally:
+            seen = begun.modules
+            sources = {k: x for own in seen.sources.values() for k, x in own.items()}
+            for name in (sources.keys() & sys.modules.keys()) - seen.changed:
+                loaded.remember(sys.modules[name], sources[name])
 
 
 def digests(names: Iterable[str]) -> dict[str, str]:
@@ -69,7 +43,7 @@ def digests(names: Iterable[str]) -> dict[str, str]:
     Returns:
         Digests by the path of a file; for code without a file, by its name.
     """
-    current = _commands[-1]
+    current = caches.command().modules
     names = [*map(_in_its_module, names)]
     result = {name: current.unknown_digest for name in names if _has_no_file(name)}
     sources = modules(names)
@@ -93,7 +67,7 @@ def modules(names: Iterable[str]) -> dict[str, Source]:
 
 def arguments() -> list[str]:
     """Return the arguments of the script that has called the current command."""
-    return _commands[-1].arguments
+    return caches.command().modules.arguments
 
 
 def variables(names: Iterable[str]) -> list[tuple[str, str]]:
@@ -101,12 +75,14 @@ def variables(names: Iterable[str]) -> list[tuple[str, str]]:
     trees = (source.tree for source in modules(names).values() if source.tree)
     nodes = (node for tree in trees for node in ast.walk(tree))
     quoted = {node.value for node in nodes if isinstance(node, ast.Constant)}
-    return sorted(x for x in _commands[-1].environment.items() if x[0] in quoted)
+    return sorted(
+        x for x in caches.command().modules.environment.items() if x[0] in quoted
+    )
 
 
 def was_loaded_earlier(module: str) -> bool:
     """Return whether a module was imported before the current command."""
-    return module in _commands[-1].earlier
+    return module in caches.command().modules.earlier
 
 
 def sources_of(root: str) -> dict[str, Source]:
@@ -114,7 +90,7 @@ def sources_of(root: str) -> dict[str, Source]:
 
     The result is kept, because later edits of the files do not change what runs.
     """
-    known = _commands[-1].sources
+    known = caches.command().modules.sources
     module = sys.modules.get(root)
     if module is not None and module in known:
         return known[module]
@@ -182,7 +158,7 @@ def _read(name: str, *, is_named: bool) -> Source | None:
         return file
     source = loaded.source_of(sys.modules[name], file)
     if source is None:
-        _commands[-1].changed.add(name)
+        caches.command().modules.changed.add(name)
     return source or file
 
 

@@ -80,19 +80,17 @@ class Line:
         return bool(self.rounding) and layout.yscale != "linear" and not is_cut_off
 
 
-_lines: dict[tuple, Line | str] = caches.new()  # for further panels
-
-
 def of(setting: Aligned, key: str) -> Line | str:
     """Return the line of a metric, or a sentence that says why there is none."""
     results = [(x.folder, x.summary.get("time/steps_per_s")) for x in setting.runs]
     name = key, *results
-    if name not in _lines:
+    known: dict[tuple, Line | str] = caches.command().theory_lines
+    if name not in known:
         try:
-            _lines[name] = _line(setting, key)
+            known[name] = _line(setting, key)
         except ConfigError as error:
-            _lines[name] = str(error)
-    return _lines[name]
+            known[name] = str(error)
+    return known[name]
 
 
 def _line(setting: Aligned, key: str) -> Line:

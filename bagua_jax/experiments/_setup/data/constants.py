@@ -14,8 +14,6 @@ from bagua_jax.experiments.tasks import _curvature, _from_loss
 if TYPE_CHECKING:
     from bagua_jax.theory._losses.problem import LossProblem
 
-_known: dict[Any, float] = caches.new()
-
 
 def of(config: Conditions, name: str, where: str) -> float:
     """Return a constant, computed in float64 whatever the run computes in.
@@ -30,10 +28,11 @@ def of(config: Conditions, name: str, where: str) -> float:
         ConfigError: if the task does not have it.
     """
     key = inputs.source_of(config), name, config.seed, config.workers, config.sharding
-    if key not in _known:
+    known: dict[Any, float] = caches.command().problem_constants
+    if key not in known:
         with enable_x64(True):
-            _known[key] = _compute(inputs.task_of(config), config, name, where)
-    return _known[key]
+            known[key] = _compute(inputs.task_of(config), config, name, where)
+    return known[key]
 
 
 def _compute(task: tasks.Task, config: Conditions, name: str, where: str) -> float:

@@ -25,8 +25,6 @@ from bagua_jax.experiments.tasks import Data, Task, _fingerprint
 
 _MAX_KEPT_BYTES = 2**29  # of the data of other seeds
 
-_tasks: dict[tuple, Task] = caches.new()
-_makers: dict[tuple, "_Maker"] = caches.new()
 
 _Hashes = dict[_fingerprint.Fingerprint, _fingerprint.Exact]
 
@@ -70,7 +68,8 @@ def of(config: Conditions, task: Task | None = None) -> Inputs:
         RunError: if its data fail.
     """
     maker = _maker_of(config, task or task_of(config))
-    for other in _makers.values():
+    makers: dict[tuple, _Maker] = caches.command().datasets
+    for other in makers.values():
         if other is not maker:
             other.kept.clear()
     with precision.if_asked(config):
@@ -79,14 +78,15 @@ def of(config: Conditions, task: Task | None = None) -> Inputs:
 
 def task_of(config: Conditions) -> Task:
     """Return the task of a run without making data; to train it, use :func:`of`."""
-    if known := _tasks.get((config.task, precision.is_wide(config))):
+    tasks_known: dict[tuple, Task] = caches.command().tasks
+    if known := tasks_known.get((config.task, precision.is_wide(config))):
         return known
     # A module may turn on 64 bits by itself, and that must outlast its import.
     is_asked = config.compute == "float64"
     with precision.wide(True) if is_asked else contextlib.nullcontext():
         task = tasks.load(config.task)
     if caches.is_in_a_command():
-        _tasks[config.task, precision.is_wide(config)] = task
+        tasks_known[config.task, precision.is_wide(config)] = task
     return task
 
 
@@ -98,7 +98,8 @@ def data_of(config: Conditions, task: Task | None = None) -> Data:
 def forget_loaders() -> bool:
     """Drop the user's loaders, which may have a state; return whether there was one."""
     found = False
-    for maker in _makers.values():
+    makers: dict[tuple, _Maker] = caches.command().datasets
+    for maker in makers.values():
         sizes = (_bytes(x.data) for x in maker.kept.values())
         if maker.versions is not None and math.inf in sizes:
             maker.kept.clear()
@@ -133,7 +134,8 @@ def _maker_of(config: Conditions, task: Task) -> "_Maker":
     if not caches.is_in_a_command():
         return _Maker(task)
     key = id(task), precision.is_wide(config)
-    return _makers.setdefault(key, _Maker(task))
+    makers: dict[tuple, _Maker] = caches.command().datasets
+    return makers.setdefault(key, _Maker(task))
 
 
 class _Maker:

@@ -67,9 +67,6 @@ class Losses:
     is_single: bool
 
 
-_known: dict[tuple, Losses] = caches.new()  # for further seeds and methods
-
-
 def require_covered(task: Task, batches: Feed) -> None:
     """Raise a ``ValueError`` unless a run has exact gradients and known constants."""
     curvature = _curvature.of(task)
@@ -114,10 +111,11 @@ def of(run: Run, given: inputs.Inputs, batches: Feed) -> Losses:
     for array in batches.sizes, *batches.members, *jax.tree.leaves(first):
         digest.update(array.tobytes())
     key = given.task.loss, given.exact, digest.digest()
-    if key not in _known:
+    known: dict[tuple, Losses] = caches.command().measured_losses
+    if key not in known:
         with enable_x64(True):
-            _known[key] = _measure(run, given, batches, first)
-    return _known[key]
+            known[key] = _measure(run, given, batches, first)
+    return known[key]
 
 
 def _measure(run: Run, given: inputs.Inputs, batches: Feed, first: Any) -> Losses:

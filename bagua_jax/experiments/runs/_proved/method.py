@@ -39,8 +39,6 @@ _FOR_A_RUN = {
     program.PASS_THE_CLASS: "Make c an argument of the algorithm",
 }
 
-_known: dict[str, proof.Bound] = caches.new()  # for further seeds and metrics
-
 
 def require_extra() -> None:
     """Raise a ``ValueError`` that names the extra ``proofs``, if it is missing."""
@@ -65,9 +63,10 @@ def bound_of(run: Run, task: Task, batches: Feed, losses: Losses) -> proof.Bound
         identity = identity | {"seed": None, "algorithm": algorithm}
     numbers = building.evaluate(run)[1], losses.problems, losses.start
     key = json.dumps([identity, numbers], default=repr)
-    if key not in _known:
-        _known[key] = _search(building.evaluate(run)[0], task, batches, losses)
-    return _known[key]
+    known: dict[str, proof.Bound] = caches.command().proved_bounds
+    if key not in known:
+        known[key] = _search(building.evaluate(run)[0], task, batches, losses)
+    return known[key]
 
 
 def _search(run: Run, task: Task, batches: Feed, losses: Losses) -> proof.Bound:

@@ -1,8 +1,18 @@
-"""Complete an algorithm's arguments with its defaults, and check their types."""
+"""Complete an algorithm's arguments with its defaults, and check their types.
+
+**The result is hashed into the name of a run's folder** (``Run.identity``), and is
+compared with stored configs. If this module gives the same config another argument,
+value or spelling, stored runs are no longer found, and train again. To change a
+default, follow MAINTAINING.md; ``tests/compatibility`` has the released names.
+
+So the values stay as a config writes them, such as ``"topk(0.1)"`` or ``"1/L"``.
+:mod:`.building` turns them into objects and numbers.
+"""
 
 import dataclasses
 import difflib
 import inspect
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from bagua_jax import compressors
@@ -30,73 +40,103 @@ from bagua_jax.experiments._setup import argument_kinds, formulas, resetting
 from bagua_jax.experiments._setup.lookup import entry, parameters, uses_optimizer
 from bagua_jax.topologies import Topology
 
+_Config = ExperimentConfig | Run
 
-def resolve_algorithm(
-    algorithm: AlgorithmConfig, config: ExperimentConfig | Run
-) -> AlgorithmConfig:
+
+def resolve_algorithm(algorithm: AlgorithmConfig, config: _Config) -> AlgorithmConfig:
+    """Return an entry of ``algorithms`` with all arguments of its factory.
+
+    Args:
+        algorithm: the entry, as it is written.
+        config: its experiment, or its run.
+
+    Raises:
+        ConfigError: with all unknown, missing and ill-typed arguments of the entry.
+    """
     where = f"algorithms.{algorithm.label}"
-    declared = entry(algorithm.name)._declared
+    method = entry(algorithm.name)
     known = parameters(algorithm.name)
-    given = algorithm.arguments
-    wait = waiting.write(algorithm._wait)
-    if "wait" in given and "wait" not in known:
-        given = dict(given)
-        wait = given.pop("wait")
-    default = None if config.step_seconds is None else declared.wait
-    resolved: dict[str, Any] = {}
+    given, written_wait = _without_wait(algorithm)
+    wait = written_wait
+    values: dict[str, Any] = {}
     computed: dict[str, float] = {}
-
-    def checked(name: str, value: Any) -> Any:
-        path = f"{where}.{name}"
-        kind = argument_kinds.of(known[name], value)
-        if kind == "whole formula":  # it shapes the program, so it is needed now
-            computed[value] = _whole_number(value, config, path)
-            value = computed[value]
-        is_number = kind == "learning_rate" and not isinstance(value, str | dict)
-        if is_number or kind in ("", "whole formula"):
-            return check_value(value, known[name].annotation, path)
-        return fields_of_call(Memory, value) if kind == "memory" else value
-
     with together() as noted:
-        if algorithm.optimizer is not None and not uses_optimizer(algorithm):
-            raise ConfigError(
-                f"{where}.optimizer: {algorithm.name} is itself an optimizer; write "
-                "learning_rate and others as its arguments."
-            )
+        _refuse_a_second_optimizer(algorithm)
         with noted:
-            wait = waiting.read(wait, default, f"{where}.wait")
+            default = None if config.step_seconds is None else method._declared.wait
+            wait = waiting.read(written_wait, default, f"{where}.wait")
         misspelled = [name for name in given if name not in known]
         for name in misspelled:
-            what = f"argument of {algorithm.name}"
-            noted.add(
-                unknown(f"{where}.{name} = {quote(given[name])}", name, known, what)
-            )
+            written = f"{where}.{name} = {quote(given[name])}"
+            noted.add(unknown(written, name, known, f"argument of {algorithm.name}"))
         if config.local_epochs:
-            participation.require_rounds(algorithm, entry(algorithm.name), known, given)
-            given = {**given, declared.round_steps: 1}  # a round is one recorded step
+            participation.require_rounds(algorithm, method, known, given)
+            given = {**given, method._declared.round_steps: 1}  # one recorded step
         if config._resets_in_steps:
             resetting.require_rounds(algorithm, known, given, wait)
         for name, parameter in known.items():
             if name in given:
                 with noted:
-                    resolved[name] = checked(name, given[name])
-            elif name == "seed":
-                resolved[name] = config.seed
-            elif name == "learning_rate" and name in declared.takes:
-                resolved[name] = _optimizer_of(algorithm, config).learning_rate
+                    value = given[name]
+                    path = f"{where}.{name}"
+                    # An int shapes the program, so its formula is computed at once.
+                    if argument_kinds.of(parameter, value) == "whole formula":
+                        computed[value] = _whole_number(value, config, path)
+                        value = computed[value]
+                    values[name] = _checked(value, parameter, path)
+            elif supplied := _from_the_config(name, algorithm, config):
+                values |= supplied
             elif parameter.default is not inspect.Parameter.empty:
-                resolved |= _written_default(parameter)
-            elif not difflib.get_close_matches(name, map(str, misspelled), cutoff=0.8):
+                values |= _written_default(parameter)
+            elif not _is_among(name, misspelled):  # that is one mistake, and not two
                 noted.add(_missing(algorithm, name, config))
-    arguments = Arguments(resolved, given, computed=computed)
     if wait:
         algorithm = dataclasses.replace(WaitingAlgorithm(**vars(algorithm)), _wait=wait)
+    arguments = Arguments(values, given, computed=computed)
     return dataclasses.replace(algorithm, arguments=arguments)
 
 
-def _optimizer_of(
-    algorithm: AlgorithmConfig, config: ExperimentConfig | Run
-) -> OptimizerConfig:
+def _without_wait(algorithm: AlgorithmConfig) -> tuple[Mapping[str, Any], Any]:
+    """Separate the clock's ``wait`` from the arguments, unless the factory takes it."""
+    given = algorithm.arguments
+    if "wait" not in given or "wait" in parameters(algorithm.name):
+        return given, waiting.write(algorithm._wait)
+    return {name: x for name, x in given.items() if name != "wait"}, given["wait"]
+
+
+def _refuse_a_second_optimizer(algorithm: AlgorithmConfig) -> None:
+    if algorithm.optimizer is not None and not uses_optimizer(algorithm):
+        raise ConfigError(
+            f"algorithms.{algorithm.label}.optimizer: {algorithm.name} is itself an "
+            "optimizer; write learning_rate and others as its arguments."
+        )
+
+
+def _checked(value: Any, parameter: inspect.Parameter, where: str) -> Any:
+    """Check a plain value against its annotation; texts are checked when built."""
+    kind = argument_kinds.of(parameter, value)
+    is_constant_rate = kind == "learning_rate" and not isinstance(value, str | dict)
+    if not kind or is_constant_rate:
+        return check_value(value, parameter.annotation, where)
+    return fields_of_call(Memory, value) if kind == "memory" else value
+
+
+def _from_the_config(
+    name: str, algorithm: AlgorithmConfig, config: _Config
+) -> dict[str, Any]:
+    """Return an unset argument by its name, if a field of the experiment gives it."""
+    if name == "seed":
+        return {name: config.seed}
+    if name == "learning_rate" and name in entry(algorithm.name)._declared.takes:
+        return {name: _optimizer_of(algorithm, config).learning_rate}
+    return {}
+
+
+def _is_among(name: str, misspelled: Sequence[Any]) -> bool:
+    return bool(difflib.get_close_matches(name, map(str, misspelled), cutoff=0.8))
+
+
+def _optimizer_of(algorithm: AlgorithmConfig, config: _Config) -> OptimizerConfig:
     return (
         config.optimizer if isinstance(config, Run) else config._optimizer_of(algorithm)
     )

@@ -1,26 +1,23 @@
 """One color for each algorithm, the same in all figures and pages of a project.
 
 ``run``, ``sweep`` and ``tune`` add new labels to ``colors.json`` in the output folder,
-such as ``runs``. A user may edit the colors there.
+such as ``runs``. A user may edit the colors there. If two labels of a figure have
+nearly the same color, the second gets another one in that figure.
 """
 
-import colorsys
 import contextlib
-import itertools
 import json
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
+from bagua_jax.experiments._reports.drawing import palette
 from bagua_jax.experiments._reports.settings.seeds import BASELINE
 from bagua_jax.experiments._store import folders
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 _FILE = "colors.json"
-_BLACK = "#000000"
-# Okabe and Ito's colors, as in the style sheet: distinct with any color vision.
-_PALETTE = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#8c8c00")
 
 
 def of_labels(runs: Sequence[Finished], *, keep: bool = False) -> dict[str, str]:
@@ -40,22 +37,25 @@ def in_folders(
 ) -> dict[str, str]:
     """Return colors as :func:`of_labels` does, given the runs' output folders."""
     files = [*dict.fromkeys(output / _FILE for output in outputs)]
-    known = {BASELINE: _BLACK}
+    known = {BASELINE: palette.BLACK}
     for file in reversed(files):
         known |= _read(file)
     found: dict[str, str] = {}
     for label in sorted(labels, key=lambda x: (x not in known, x)):
         color = known.get(label)
-        if color is None or color in found.values():
-            uses = Counter(known.values())
-            free = (x for x in _all_colors() if x not in found.values())
-            spare = max(1, len(_PALETTE) - len({*_PALETTE} & {*found.values()}))
-            color = min(itertools.islice(free, spare), key=uses.__getitem__)
+        if color is None or not palette.is_apart(color, found.values()):
+            color = _new_color(found.values(), Counter(known.values()))
         found[label] = known[label] = color
     if keep and files and (stored := _read(files[0])).keys() != (found | stored).keys():
         with contextlib.suppress(OSError):
             folders.write_json(files[0], found | stored)
     return found
+
+
+def _new_color(in_figure: Collection[str], uses: Counter[str]) -> str:
+    """Return the free usual color that the fewest labels have, if there is one."""
+    free = [color for color in palette.USUAL if palette.is_apart(color, in_figure)]
+    return min(free, key=uses.__getitem__) if free else palette.farthest(in_figure)
 
 
 def of_settings(groups: Mapping[str, Sequence[Finished]]) -> dict[str, str]:
@@ -67,8 +67,8 @@ def of_settings(groups: Mapping[str, Sequence[Finished]]) -> dict[str, str]:
 def of_lines(labels: Mapping[str, str], runs: Sequence[Finished]) -> dict[str, str]:
     """Return a color for each line; the first of a label has that label's color.
 
-    Further lines get other hues. If many lines belong to many labels, they are lighter
-    instead, so that a hue stands for an algorithm.
+    Further lines get other hues. If many lines belong to many labels, they are shades
+    of that color instead, as far as those differ clearly from all other lines.
 
     Args:
         labels: the label of each line.
@@ -77,47 +77,26 @@ def of_lines(labels: Mapping[str, str], runs: Sequence[Finished]) -> dict[str, s
     of_label = of_labels(runs)
     counts = Counter(labels.values())
     repeated = sum(count > 1 for count in counts.values())
-    has_hues = repeated <= 2 or len(labels) <= len(_PALETTE) + 1
-    free = (color for color in _all_colors() if color not in of_label.values())
-    seen: Counter[str] = Counter()
+    has_hues = repeated <= 2 or len(labels) <= len(palette.USUAL) + 1
+    used = [*of_label.values()]
+    seen: set[str] = set()
     colors = {}
     for line, label in labels.items():
-        if seen[label] and has_hues:
-            colors[line] = next(free)
-        else:
-            colors[line] = lighter(of_label[label], 0.7 * seen[label] / counts[label])
-        seen[label] += 1
+        color = of_label[label]
+        if label in seen:
+            color = palette.next_to(used) if has_hues else palette.shade_of(color, used)
+            used.append(color)
+        colors[line] = color
+        seen.add(label)
     return colors
-
-
-def lighter(color: str, share: float) -> str:
-    """Mix a color with a share of white.
-
-    >>> lighter("#0000ff", 0.5)
-    '#8080ff'
-    """
-    return "#" + bytes(round(x + share * (255 - x)) for x in _channels(color)).hex()
 
 
 def on_dark(color: str) -> str:
     """Return the color to use on a dark background; grays are inverted."""
-    red, green, blue = _channels(color)
+    red, green, blue = channels = palette.channels(color)
     if red == green == blue:
         return "#" + f"{238 - red * 2 // 3:02x}" * 3
-    return lighter(color, 0.25)
-
-
-def _channels(color: str) -> bytes:
-    return bytes.fromhex(color[1:])
-
-
-def _all_colors() -> Iterator[str]:
-    """Yield the palette, then hues a golden angle apart, dark and light in turn."""
-    yield from _PALETTE
-    for i in itertools.count():
-        hue = (0.76 + i * 0.381966) % 1
-        rgb = colorsys.hls_to_rgb(hue, (0.3, 0.62)[i % 2], 0.75)
-        yield "#" + bytes(round(255 * x) for x in rgb).hex()
+    return "#" + bytes(round(x + (255 - x) / 4) for x in channels).hex()
 
 
 def _read(file: Path) -> dict[str, str]:

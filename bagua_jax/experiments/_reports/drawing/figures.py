@@ -1,6 +1,5 @@
 """Shared parts of figures: style, line styles, axes, and bands over seeds."""
 
-import colorsys
 import contextlib
 import math
 import re
@@ -12,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from bagua_jax.experiments._reports.drawing import palette
 from bagua_jax.experiments._reports.drawing.layout import formula_error
 from bagua_jax.experiments._reports.quality import direction
 from bagua_jax.experiments._reports.settings import seeds
@@ -79,7 +79,7 @@ def line_style(index: int, color: str = "") -> dict[str, Any]:
     """
     dashes = ("-", (0, (5, 2)), (0, (2, 1.5)), (0, (5, 1.5, 1, 1.5)))
     return {
-        "color": color or _color(index),
+        "color": color or palette.of_position(index),
         "linestyle": dashes[index % len(dashes)],
         # Later lines are drawn on top, so they are thinner.
         "linewidth": 1 + 2 * 0.75**index,
@@ -161,18 +161,6 @@ def plain_text(text: str) -> str:
 def legend_text(name: str) -> str:
     """Keep matplotlib from hiding a name that begins with an underscore."""
     return f" {name}" if name.startswith("_") else name
-
-
-def _color(index: int) -> str | tuple[float, float, float]:
-    """Return the color of a line.
-
-    The first eight colors come from the style sheet. Later ones alternate between dark
-    and light, and never repeat.
-    """
-    if index < 8:
-        return f"C{index}"
-    hue = (0.76 + (index - 8) * 0.381966) % 1  # advance the hue by the golden angle
-    return colorsys.hls_to_rgb(hue, (0.3, 0.62)[index % 2], 0.75)
 
 
 def drawable(title: str) -> str:

@@ -72,8 +72,9 @@ def execute(
             for own in map(Path.expanduser, (path, *command.table))
         )
         comparison.tabulate(tables)
-        comparison.figure.write(figure)
-        command._show(figure, comparison.figure.draw)
+        with command._figure_file(figure) as file:
+            comparison.figure.write(file)
+        command._show(file, comparison.figure.draw)
     # These are copies with further or scaled numbers, which share the settings.
     kept = {origins[id(run.settings)] for each in comparisons for run in each.runs}
     return [run for run in found if id(run) in kept], comparisons

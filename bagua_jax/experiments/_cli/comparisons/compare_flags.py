@@ -1,8 +1,9 @@
 """The flags of ``bagua-jax compare``."""
 
+import contextlib
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
@@ -166,6 +167,11 @@ class CompareCommand:
         # In "2,5 Gbit/s" the comma is a decimal one.
         names = re.findall(r"(?:(?<![\w.])\d+,\d|[^,])+", self.network)
         return [*dict.fromkeys(name.strip() for name in names)] or [""]
+
+    @contextlib.contextmanager
+    def _figure_file(self, path: Path) -> Iterator[Path]:
+        """Yield the file to write for the figure that belongs at ``path``."""
+        yield path
 
     def _show(self, path: Path, draw: Callable[[Path], object]) -> None:
         """Show a written figure, where that is possible; ``draw`` writes it again."""

@@ -1,12 +1,13 @@
 """``experiments.compare``: the command ``compare`` as a function."""
 
+import contextlib
 import functools
 import os
 import sys
 import tempfile
 import typing
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from bagua_jax.experiments._cli.comparisons import config_runs, outdated_runs
 from bagua_jax.experiments._cli.lifecycle import process_state, unused_flags
 from bagua_jax.experiments._cli.python_calls.compare_result import Compared
 from bagua_jax.experiments._config import check_value, keywords
+from bagua_jax.experiments._reports.drawing import drawn
 from bagua_jax.experiments._reports.drawing.layout import Layout
 from bagua_jax.experiments._reports.results import earlier
 from bagua_jax.experiments._reports.time_and_bytes.costs import SPANS
@@ -53,7 +55,8 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> Compared:
             best setting of each algorithm, and ``until=1e-3`` is the value of
             ``metric`` whose cost is compared. ``table="bits.tex"`` and
             ``figure="bits.pdf"`` name files; the figure is by default ``compare.png``
-            beside the first run. ``panel="uplink"`` draws one panel for a paper, with
+            beside the first run, or ``compare_python.png`` if the command has drawn
+            that. ``panel="uplink"`` draws one panel for a paper, with
             options such as ``ylim=(1e-8, 1)`` and ``legend={"ef21": "EF21"}``.
             ``panel="ratio"`` puts a swept field on the axis, and ``by="topology"``
             gives each value its own line and its own best learning rate.
@@ -128,6 +131,11 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> Compared:
 
 class _Call(CompareCommand):
     """The command, called from Python."""
+
+    @contextlib.contextmanager
+    def _figure_file(self, path: Path) -> Iterator[Path]:
+        with contextlib.nullcontext(path) if self.figure else drawn.own(path) as file:
+            yield file
 
     def _show(self, path: Path, draw: Callable[[Path], object]) -> None:
         ipython = sys.modules.get("IPython")

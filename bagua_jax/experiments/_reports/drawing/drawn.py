@@ -7,7 +7,7 @@ the file. So a file is also drawn again if it was deleted, edited or replaced.
 import contextlib
 import functools
 import hashlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from bagua_jax.experiments._reports.drawing import colors
@@ -79,6 +79,26 @@ class Files:
         with contextlib.suppress(OSError):  # it then draws again
             folders.write_json(path, stored | {kind: entry(names)})
         return names
+
+
+@contextlib.contextmanager
+def own(path: Path) -> Iterator[Path]:
+    """Yield a file for a figure of Python, which replaces no figure of a command.
+
+    That is ``path``, unless something else has written it since the last such figure.
+    """
+
+    def stamp() -> str:
+        return f"{path.stat().st_mtime_ns} {_digest([path])}"
+
+    record = path.parent / ".drawn"
+    stored = integrity.glance(record)
+    if path.exists() and stored.get(path.name) != stamp():
+        yield path.with_stem(f"{path.stem}_python")
+        return
+    yield path
+    with contextlib.suppress(OSError):  # the next figure then gets the other name
+        folders.write_json(record, stored | {path.name: stamp()})
 
 
 @functools.cache

@@ -68,6 +68,10 @@ class Lab:
         (found,) = (self.root / output / "small").glob(f"{label}-????????-s*")
         return found
 
+    def sweep_logs(self) -> str:
+        """Return what all sweeps have logged about their programs."""
+        return "".join(x.read_text() for x in self.root.rglob("sweep.log"))
+
     def metrics(self, label: str = "gradient_allreduce", output: str = "runs") -> bytes:
         return (self.folder(label, output) / "metrics.jsonl").read_bytes()
 

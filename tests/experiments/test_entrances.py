@@ -99,7 +99,9 @@ def test_a_sweep_makes_and_hashes_data_once_for_each_seed(own, monkeypatch, kept
 @pytest.mark.release_except("loss-turns")
 @pytest.mark.parametrize("way", ["batched", "turns", "devices", "epochs"])
 @pytest.mark.parametrize("part", ["loss", "init", "evaluate"])
-def test_each_seed_has_the_statistics_of_its_data(own, monkeypatch, capsys, part, way):
+def test_each_seed_has_the_statistics_of_its_data(
+    lab, own, monkeypatch, capsys, part, way
+):
     def rows(seed):
         own.mean = seed + 1.0
         return np.zeros(4)
@@ -116,7 +118,7 @@ def test_each_seed_has_the_statistics_of_its_data(own, monkeypatch, capsys, part
     fields = {"devices": {"where": "devices"}, "epochs": epochs}.get(way, {})
     fields |= {"task": "own:task", "optimizer": "sgd(0.5)"}
     assert results(sweep={"seed": [0, 1]}, **fields) == [1, 2]
-    assert "Each seed was compiled separately" in capsys.readouterr().out
+    assert "each seed was compiled separately" in lab.sweep_logs()
     assert results(sweep={"seed": [1, 2]}, **fields) == [2, 3]
     assert "starts again" not in capsys.readouterr().out
 

@@ -196,7 +196,7 @@ def test_a_sweep_of_full_batches_equals_its_single_runs(lab, plain):
     grid = "--grid", "seed=0,1", "optimizer.learning_rate=0.01,0.05"
     path = lab.config(output=str(lab.root / "sweep"), **common)
     status, out, _ = lab.main("sweep", path, *grid)
-    assert status == 0 and "programs" not in out
+    assert status == 0 and "programs" not in lab.sweep_logs()
     assert lab.run(**common, seed=1)[0] == 0
     found = {
         (x.run.seed, x.run.optimizer.learning_rate): x.summary["eval/x0"]

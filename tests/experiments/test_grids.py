@@ -140,7 +140,7 @@ def test_a_grid_compiles_once_and_equals_a_single_run(
     for limit in limits:
         monkeypatch.setattr(*limit)
     status, out = sweep(fields, f"{field}=0.01,0.03", "seed=0,1")
-    assert status == 0 and "programs" not in out, out
+    assert status == 0 and "programs" not in lab.sweep_logs(), out
     assert compiled[step] == compiled["with_model_state"] + (name == "devices") == 1
     runs = load(lab.root / "grid")
     assert len({run.metrics[-1]["train/loss"] for run in runs}) == 4
@@ -225,16 +225,18 @@ def test_a_number_that_is_needed_at_compile_time_is_named(lab, sweep):
     grid = "algorithms.scaffnew.probability=0.25,0.5", f"{RATE}=0.01,0.03"
     status, out = sweep(fields, *grid)
     assert status == 0 and "Error" not in out
-    assert "4 runs in 2 programs: probability is needed at compile time" in out
+    said = "4 runs in 2 programs: probability is needed at compile time"
+    assert said in lab.sweep_logs()
     sent = [run.summary["wire"]["bytes_per_worker"] for run in load(lab.root / "grid")]
     assert sorted(sent) == [48, 48, 96, 96]
 
 
-def test_an_integer_is_named_as_needed_at_compile_time(sweep):
+def test_an_integer_is_named_as_needed_at_compile_time(lab, sweep):
     fields = STEPS | {"algorithms": [{"name": "local_sgd", "local_steps": 1}]}
     status, out = sweep(fields, "algorithms.local_sgd.local_steps=1,2")
     assert status == 0
-    assert "2 runs in 2 programs: local_steps is needed at compile time" in out
+    said = "2 runs in 2 programs: local_steps is needed at compile time"
+    assert said in lab.sweep_logs()
 
 
 def test_a_grid_of_peaks_names_a_missing_learning_rate(sweep):
@@ -243,12 +245,15 @@ def test_a_grid_of_peaks_names_a_missing_learning_rate(sweep):
     assert status == 2 and "algorithms.qadam.learning_rate is missing" in out
 
 
-def test_each_run_gets_a_program_if_the_shared_one_fails(sweep, own_code, monkeypatch):
+def test_each_run_gets_a_program_if_the_shared_one_fails(
+    lab, sweep, own_code, monkeypatch
+):
     monkeypatch.setattr(compile_time, "needed", lambda *_: [])
     fields = STEPS | {"optimizer": {"name": "of_grids:of_floats"}}
     status, out = sweep(fields, f"{RATE}=0.01,0.03")
     assert status == 0 and "Error" not in out
-    assert "2 runs in 2 programs: their code needs a number at compile time" in out
+    said = "2 runs in 2 programs: their code needs a number at compile time"
+    assert said in lab.sweep_logs()
 
 
 SETTINGS = {

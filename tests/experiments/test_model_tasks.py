@@ -127,7 +127,7 @@ def test_runs_that_share_a_program_draw_the_keys_of_their_own_seed(lab, tracked)
     path = lab.config(task="tracker", batch_size=4, where="simulate")
     flags = "--grid", "seed=0,1", "--output", str(lab.root / "runs")
     status, out, _ = lab.main("sweep", path, *flags)
-    assert status == 0 and "programs" not in out
+    assert status == 0 and "programs" not in lab.sweep_logs()
     from bagua_jax.experiments import load
 
     first, second = (run.metrics[-1] for run in load(lab.root / "runs"))

@@ -179,7 +179,7 @@ def test_runs_of_one_program_have_their_own_clients(lab, plain):
     fields = COMMON | {"sharding": "shards(4)", "weighting": "size"}
     path = lab.config(output=str(lab.root / "sweep"), algorithms=[probe], **fields)
     status, out, _ = lab.main("sweep", path, "--grid", "seed=0,3")
-    assert status == 0 and "programs" not in out
+    assert status == 0 and "programs" not in lab.sweep_logs()
     last = {x.run.seed: x.metrics[-1] for x in load(lab.root / "sweep")}
     assert last[3] == pytest.approx(run(lab, probe, **fields)[-1], abs=1e-5)
     assert last[0]["method/noise"] != last[3]["method/noise"]

@@ -69,12 +69,15 @@ def test_workers_that_differ_by_rounding_read_same():
         "eval/loss_worker_min": 1,
         "consensus/distance_sq": 3e-15,
     }
-    for highest, cells in ((1 + 1e-7, ("same", "same")), (1.5, ("1–1.5", "3e-15"))):
-        own = summary | {"eval/loss_worker_max": highest}
-        run = Finished(None, {}, own | {"wire": None}, [], [], None)
-        (distance,) = (x for x in columns.of([run], "run") if "consensus" in x.header)
-        found = report._format_worker_range("loss", own), distance.cell([run])
-        assert found == cells
+    each = (
+        summary | {"eval/loss_worker_max": x, "wire": None} for x in (1 + 1e-7, 1.5)
+    )
+    runs = [Finished(None, {}, own, [], [], None) for own in each]
+    (distance,) = (x for x in columns.of(runs, "run") if "consensus" in x.header)
+    assert [distance.cell([run]) for run in runs] == ["same", "3e-15"]
+    assert not distance.tells_of(runs[:1])
+    ranges = [report._format_worker_range("loss", run.summary) for run in runs]
+    assert ranges == ["same", "1–1.5"]
 
 
 @pytest.mark.parametrize("form", [float, "cosine({}, warmup_steps=10)".format])

@@ -140,7 +140,7 @@ def test_a_sweep_samples_each_run_as_if_it_were_alone(lab):
     grid = "--grid", "seed=0,1", "optimizer.learning_rate=0.1,0.3"
     path = lab.config(output=str(lab.root / "sweep"), **common)
     status, out, _ = lab.main("sweep", path, *grid)
-    assert status == 0 and "programs" not in out
+    assert status == 0 and "programs" not in lab.sweep_logs()
     trained(lab, FEDAVG, seed=1, batch_size=8)
     (run,) = (
         x

@@ -97,7 +97,7 @@ def test_runs_of_one_program_have_their_own_links(lab, train):
         algorithms=["recording_methods:gossip"],
     )
     status, out, _ = lab.main("sweep", path, "--grid", "algorithms.gossip.unit=2,6")
-    assert status == 0 and "programs" not in out and "take turns" not in out
+    assert status == 0 and not lab.sweep_logs()
     for run in experiments.load(lab.root / "runs"):
         sent = 4 * 1.5 * run.settings["algorithm.unit"]  # four buckets
         assert_links(run, uplink=[0, sent, 0, sent], downlink=[19_240] * 4)

@@ -38,7 +38,7 @@ def test_without_a_terminal_a_short_run_prints_one_line():
     lines = shown(80, terminal=False).splitlines()
     assert lines[0] == (
         "low_precision_decentralized: step 300/300  loss 1.5000  20.0 steps/s  "
-        "0 s left  accuracy 0.912"
+        "accuracy 0.912"
     )
     assert len(lines) == 1
 
@@ -57,7 +57,7 @@ def summary(label: str, accuracy: float, **more) -> dict:
         "label": label,
         "eval/accuracy": accuracy,
         "train/loss_last_10": 0.25,
-        "consensus/distance_sq": 0.0,
+        "consensus/distance_sq": 0.5,
         "wire": {"bytes_per_worker": 1234.0, "messages_per_worker": 0.25},
         "time/steps_per_s": 12.34,
     } | more

@@ -47,7 +47,7 @@ def runs(lab, output: str) -> dict[str, bytes]:
 )
 def test_a_batched_run_matches_the_same_run_trained_alone(lab, algorithm):
     status, out = sweep(lab, "runs", algorithms=[algorithm], workers=4, per_node=2)
-    assert status == 0 and "programs" not in out
+    assert status == 0 and "programs" not in lab.sweep_logs()
     together = load(lab.root / "runs")
     assert len(together) == 4
     for run in together[::3]:  # these two differ in seed and weight decay
@@ -80,7 +80,7 @@ def test_interrupted_batched_runs_resume(lab, monkeypatch):
         assert sweep(lab, "cut")[0] == 1
     assert not [*(lab.root / "cut").rglob("summary.json")]
     status, out = sweep(lab, "cut")
-    assert status == 0 and "programs" not in out
+    assert status == 0 and "programs" not in lab.sweep_logs()
     assert runs(lab, "cut") == runs(lab, "whole")
     for log in (lab.root / "cut").rglob("log.txt"):
         assert "continues after step 4" in log.read_text()
@@ -99,12 +99,14 @@ def test_runs_that_cannot_be_batched_are_split_and_the_reason_is_shown(
     grid = ("--grid", "seed=0..1", "optimizer.learning_rate=0.1,0.3")
     own = {"name": "of_floats:own"}
     status, out = sweep(lab, "runs", *grid, optimizer=own, steps=4)
-    assert status == 0 and "gradient_allreduce: 4 runs in 2 programs: " in out
-    assert out.count("programs") == 1 and len(load(lab.root / "runs")) == 4
+    assert status == 0
+    assert "gradient_allreduce: 4 runs in 2 programs: " in lab.sweep_logs()
+    assert "programs" not in out and len(load(lab.root / "runs")) == 4
 
     monkeypatch.setattr(batched, "_MAX_PARAMETERS", 1)
     status, out = sweep(lab, "large", steps=4)
-    assert status == 0 and "4 runs take turns in one program: a model" in out
+    assert status == 0
+    assert "4 runs take turns in one program: a model" in lab.sweep_logs()
     assert len(load(lab.root / "large")) == 4
 
 

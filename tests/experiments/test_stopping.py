@@ -78,7 +78,7 @@ def test_runs_of_a_sweep_keep_their_program_although_one_has_diverged(lab, strik
         grid = "optimizer.learning_rate=0.1,0.03,1e30"
         status, out, _ = lab.main("sweep", config, "--grid", grid, "--part", "0/1")
         paths = sorted(lab.root.glob(f"{output}/*/*/metrics.jsonl"))
-        assert "programs" not in out and len(paths) == 3
+        assert "programs" not in lab.sweep_logs() and len(paths) == 3
         return status, [path.read_bytes() for path in paths]
 
     strike(7)

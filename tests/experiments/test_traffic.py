@@ -59,9 +59,10 @@ def test_messages_grow_with_the_parameters():
 def test_run_and_compare_show_bytes_between_nodes(lab):
     flags = "--network", "10gbit", "--compute", "0.5", "--no-figures"
     status, out, _ = lab.run(*flags, per_node=2, algorithms=["gradient_allreduce"])
-    assert status == 0 and "those of a whole node" in " ".join(out.split())
+    assert status == 0 and "nodes" in out
     assert "10gbit:0.5+0" in out
     (page,) = lab.root.rglob("report.html")
+    assert "those of a whole node" in page.read_text("utf-8")
     assert "bytes that a node sends to other nodes per step" in page.read_text("utf-8")
     flags = "--network", "10gbit", "--against", "bytes"
     status, out, _ = lab.main("compare", str(page.parent), *flags)

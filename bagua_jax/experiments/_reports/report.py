@@ -35,7 +35,7 @@ from bagua_jax.experiments._reports.settings.seeds import (
     used_settings,
 )
 from bagua_jax.experiments._reports.tables import columns, result_tables
-from bagua_jax.experiments._reports.terminal import Table
+from bagua_jax.experiments._reports.terminal import Table, print_footnotes
 from bagua_jax.experiments._reports.time_and_bytes import clock as clocks
 from bagua_jax.experiments._reports.time_and_bytes import (
     origins,
@@ -99,11 +99,8 @@ def _write_all(
         seconds = {
             result.label: totals.simulated_seconds(result.found) for result in results
         }
-        caption = " ".join([simulated.TOTALS, *simulated.notes(runs)])
-    else:
-        caption = rounds.worded(_caption(config, results), runs)
     console.print(_table(results, console.width))
-    console.print(caption, style="dim")
+    print_footnotes(console, simulated.notes(runs) or _of_a_simulation(config, runs))
     has_times = clock or config.step_seconds is not None
     shown_costs = [*traffic.first_costs(runs), *["predicted"] * bool(has_times)]
     notes = origins.notes(runs, shown_costs)
@@ -238,6 +235,9 @@ def _table(results: Sequence[Result], width: int) -> Table:
     shown = columns.of(runs, "run")
     has_range = width >= _WIDE and runs[0].settings.get("eval_workers", True)
     has_range = has_range and not (has_server or simulated.has_clock(runs))
+    has_range = has_range and not all(
+        columns.workers_agree(run.summary, [f"eval/{metric}"]) for run in runs
+    )
     rows = []
     for result, run in zip(results, runs, strict=True):
         finals = [percent.text(run.summary[f"eval/{metric}"], factor)]
@@ -282,31 +282,10 @@ def _format_worker_range(
     return span if mean is None else f"{percent.text(mean, factor)} ({span})"
 
 
-def _caption(config: ExperimentConfig, results: Sequence[Result]) -> str:
-    metric = _first_metric(results)
-    metric_name = words(metric, [result.found for result in results])
-    last = min(10, max(result.found.summary["steps"] for result in results))
-    if traffic.has_server([result.found for result in results]):
-        return (
-            f"{metric_name}: of the server's model. training loss: mean over the "
-            f"cohorts of the last {last} steps. uplink, downlink: bytes per step, as a "
-            "mean over all clients, also the absent ones. steps/s: on this machine."
-        )
-    sent = "would send" if config.where == "simulate" else "sends"
-    return (
-        f"{metric_name}: of the averaged model. workers' own models: mean (lowest "
-        "to highest), if they differ. training loss: each worker's model on its "
-        f"own batches, mean over workers and the last {last} steps. bytes, messages: "
-        f"what a worker {sent} per step after any warm-up, counted in the compiled "
-        "program. "
-        + "bytes between nodes: those of a whole node. "
-        * (config.per_node > 1)
-        + "uplink, downlink: a worker's bytes to and from a server, or its neighbours "
-        "in gossip, as papers count them. "
-        * ("uplink" in traffic.first_costs([result.found for result in results]))
-        + "consensus distance²: mean over workers of |x_i - mean|². steps/s: on this "
-        "machine, whose cores all workers share."
-    )
+def _of_a_simulation(config: ExperimentConfig, runs: Sequence[Finished]) -> list[str]:
+    """Say what simulated workers cannot show."""
+    note = "Bytes are those that the workers would send; steps/s are of this machine."
+    return [rounds.worded(note, runs)] if config.where == "simulate" else []
 
 
 def _describe_optimizers(results: Sequence[Result]) -> str:

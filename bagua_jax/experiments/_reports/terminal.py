@@ -73,6 +73,19 @@ class Table:
         self._left = {*self.headers[:keys], *words, *left}
         self._optional = [header for header in optional if header in self.headers]
 
+    def without(self, hidden: Collection[str]) -> "Table":
+        """Return the table without the columns that have these headers."""
+        kept = [i for i, header in enumerate(self.headers) if header not in hidden]
+        return Table(
+            [self.headers[i] for i in kept],
+            ([row[i] for i in kept] for row in self.rows),
+            title=self.title,
+            keys=self._keys,
+            words=self._words,
+            left=self._left,
+            optional=self._optional,
+        )
+
     def __rich_console__(
         self, console: Console, options: ConsoleOptions
     ) -> RenderResult:
@@ -85,15 +98,7 @@ class Table:
         self, console: Console, options: ConsoleOptions
     ) -> Iterator[RenderableType]:
         if hidden := self._hidden_columns(options.max_width):
-            kept = [i for i, header in enumerate(self.headers) if header not in hidden]
-            yield Table(
-                [self.headers[i] for i in kept],
-                ([row[i] for i in kept] for row in self.rows),
-                title=self.title,
-                keys=self._keys,
-                words=self._words,
-                left=self._left,
-            )
+            yield self.without(hidden)
             yield Text(f"A wider terminal also shows: {', '.join(hidden)}.", "dim")
             return
         if self.title:
@@ -173,6 +178,31 @@ class Table:
                 more = int(share * wanted[i])
                 least[i], room = least[i] + more, room - more
         return least
+
+
+class Definition(str):
+    """A footnote that only explains a word or a mark. Pages and files have it in full.
+
+    Attributes:
+        key: the few words that stand for it in a terminal; empty if none do.
+    """
+
+    key = ""
+
+    def short(self, key: str) -> "Definition":
+        """Return the same footnote with a key."""
+        keyed = Definition(self)
+        keyed.key = key
+        return keyed
+
+
+def print_footnotes(console: Console, notes: Sequence[str]) -> None:
+    """Print a line with the keys of the definitions, and then the other notes."""
+    keys = [x.key for x in notes if isinstance(x, Definition)]
+    others = [x for x in notes if not isinstance(x, Definition)]
+    for line in "; ".join(filter(None, keys)), " ".join(others):
+        if line:
+            console.print(line, style="dim")
 
 
 def _joined(cell: Text) -> Text:

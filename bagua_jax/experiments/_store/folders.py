@@ -88,6 +88,9 @@ __all__ = [
     "write_json",
 ]
 
+SWEEP_LOG = "sweep.log"
+"""File of a sweep that says how its runs share programs."""
+
 REPLACED = "replaced"
 """Subfolder of an experiment for runs that `--overwrite` started again."""
 
@@ -469,9 +472,9 @@ def write_json(path: Path, value: Any) -> None:
     integrity.write_whole(path, json.dumps(value, indent=2, allow_nan=False) + "\n")
 
 
-def log(folder: Path, message: str) -> None:
-    """Append a line with the time to the run's log.txt."""
-    with open(folder / "log.txt", "a", encoding="utf-8") as file:
+def log(folder: Path, message: str, name: str = "log.txt") -> None:
+    """Append a line with the time to a log, by default that of a run."""
+    with open(folder / name, "a", encoding="utf-8") as file:
         file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {redaction.hide(message)}\n")
 
 
@@ -579,10 +582,14 @@ class RunFolder:
             forget_failure(self.path)
         return summary
 
-    def say(self, message: str) -> None:
-        """Write a message to the console and to the run's log."""
+    def note(self, message: str) -> None:
+        """Write a message only to the run's log."""
         if bagua_jax.processes.is_first():
             log(self.path, message)
+
+    def say(self, message: str) -> None:
+        """Write a message to the console and to the run's log."""
+        self.note(message)
         self._console.print(f"{self.run.label}: {message}", soft_wrap=True)
 
     def failed(self, error: Exception) -> None:

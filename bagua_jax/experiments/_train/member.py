@@ -381,7 +381,7 @@ class Member:
         """End the run, and store its summary in ``end``."""
         for journal in self._journals.values():
             journal.save()
-        self.folder.say(", ".join(f"{k} {x:,.1f} s" for k, x in self.seconds.items()))
+        self.folder.note(", ".join(f"{k} {x:,.1f} s" for k, x in self.seconds.items()))
         self.end = summarize(
             self.run,
             self.before,

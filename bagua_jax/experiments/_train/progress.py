@@ -54,6 +54,11 @@ class Series:
         """The position of the current run in the series, such as ``2 of 6``."""
         return f"{self.index + 1} of {len(self.pending)}"
 
+    @property
+    def later(self) -> int:
+        """The number of runs that have to be trained after the current one."""
+        return sum(self.pending[self.index + 1 :])
+
     def left(self, seconds: float) -> str:
         """Estimate the time left for all runs from the seconds left for this one.
 
@@ -61,11 +66,58 @@ class Series:
         """
         begun = sum(self.pending[: self.index]) + 1
         each = (time.monotonic() - self._start_time + seconds) / begun
-        later = sum(self.pending[self.index + 1 :])
-        return f"{duration(seconds + later * each)} left for all"
+        return f"{duration(seconds + self.later * each)} left for all"
 
 
 _CURRENT_SERIES: ContextVar[Series | None] = ContextVar("series", default=None)
+
+
+class Tally:
+    """Counts the runs of a sweep; those that end in quick turn share a line.
+
+    Args:
+        console: prints the lines.
+        done: runs that had finished before.
+        total: all runs.
+    """
+
+    def __init__(self, console: Console, done: int, total: int):
+        self._console = console
+        self._before = done
+        self._done = done
+        self._total = total
+        self._unsaid: list[tuple[str, str]] = []
+        self._start_time = time.monotonic()
+        self._shown = self._start_time
+
+    def add(self, name: str, result: str) -> None:
+        """Count a run. ``result`` is its metric, "diverged" or "failed"."""
+        self._done += 1
+        self._unsaid.append((name, result))
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the last line was printed long ago."""
+        return time.monotonic() >= self._shown + _PAUSE_IN_LOG_S
+
+    def show(self, label: str) -> None:
+        """Print a line for the runs since the last one; they have this label."""
+        if not self._unsaid:
+            return
+        results = [result for _, result in self._unsaid]
+        if results[1:]:
+            faults = (x for x in ("diverged", "failed") if x in results)
+            counts = (f", {results.count(fault)} {fault}" for fault in faults)
+            news = f"{label}: {len(results)} runs{''.join(counts)}"
+        else:
+            news = ": ".join(self._unsaid[0])
+        self._unsaid.clear()
+        self._shown = time.monotonic()
+        line = f"{self._done} of {self._total}  {news}"
+        if left := self._total - self._done:
+            each = (self._shown - self._start_time) / (self._done - self._before)
+            line += f"  ({duration(each * left)} left for all)"
+        self._console.print(line, soft_wrap=True)
 
 
 @contextlib.contextmanager
@@ -155,13 +207,16 @@ def _make_line_printer(
             tenth = step * 10 // steps
             shown = now
             seconds = (steps - step) / rate
-            if series:
-                note = f"{note}  ({series.place}, {series.left(seconds)})".lstrip()
-            console.print(
-                f"{label}: {unit} {step}/{steps}  loss {loss:.4f}  "
-                f"{_speed(rate, unit)}  {duration(seconds)} left  {note}".rstrip(),
-                soft_wrap=True,
-            )
+            parts = [
+                f"{label}: {unit} {step}/{steps}",
+                f"loss {loss:.4f}",
+                _speed(rate, unit),
+                f"{duration(seconds)} left" if seconds else "",
+                note,
+            ]
+            if series and (seconds or series.later):
+                parts.append(f"({series.place}, {series.left(seconds)})")
+            console.print("  ".join(filter(None, parts)), soft_wrap=True)
 
     return show
 

@@ -19,6 +19,7 @@ from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.settings.question import Question
 from bagua_jax.experiments._reports.tables import effect_tables, export, result_tables
 from bagua_jax.experiments._reports.tables.result_tables import Sheet
+from bagua_jax.experiments._reports.terminal import print_footnotes
 from bagua_jax.experiments._reports.time_and_bytes import (
     clock,
     costs,
@@ -118,14 +119,13 @@ class Comparison:
         console.print(self._title, style="bold")
         printed, written = self._sheets(is_wide=console.width >= 120)
         for sheet in printed:
-            console.print(sheet.table)
+            console.print(result_tables.in_terminal(sheet.table))
             footnotes = sheet.notes
             if not console.color_system:
                 footnotes = [
                     x for x in footnotes if not x.startswith(effect_tables.BOLD)
                 ]
-            if footnotes:
-                console.print(" ".join(footnotes), style="dim")
+            print_footnotes(console, footnotes)
         notes = self._notes()
         for line in (*self._hints(), *notes):
             console.print(line, soft_wrap=True)

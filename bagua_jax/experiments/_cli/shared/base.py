@@ -168,5 +168,5 @@ def read_runs(folders: Sequence[Path]) -> "list[Finished]":
 
 def _may_be_our_output(path: Path) -> bool:
     """Return whether a path is named like a page, a figure or a summary of ours."""
-    names = ("colors.json", "results.json", "sweep.json", "tune.json")
+    names = ("colors.json", "results.json", "sweep.json", "sweep.log", "tune.json")
     return path.name in names or path.suffix in (".html", ".pdf", ".png", ".svg")

@@ -3,7 +3,7 @@
 import collections
 import contextlib
 import functools
-import time
+import itertools
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -189,8 +189,7 @@ def train_runs(runs: Sequence[Run], console) -> list[RunError]:
     """Train runs, several at once if possible; return an error for each failure."""
     from bagua_jax.experiments._setup.data import inputs
     from bagua_jax.experiments._step import scalars
-    from bagua_jax.experiments._train import batched, checks
-    from bagua_jax.experiments._train.progress import duration
+    from bagua_jax.experiments._train import batched, checks, progress
 
     kinds: dict[str, list[Run]] = {}
     failures: list[RunError] = []
@@ -224,36 +223,35 @@ def train_runs(runs: Sequence[Run], console) -> list[RunError]:
     for label in dict.fromkeys(run.label for run in firsts):
         parts = [own for own in groups if own[0].label == label]
         fields = scalars.differing_constants([own[0] for own in parts])
-        _say_programs(console, parts, fields)
-    begun, done, names = time.monotonic(), 0, display_names(runs)
-    for own in _failed_last(groups):
-        alike = kinds[batched.kind(own[0])]
-        for ended in _train_kind(alike, waiting, inputs.task_of(own[0]), console):
-            for run, end in ended:
-                done += 1
-                if isinstance(end, RunError):
-                    note_failure(end)
-                    result = "failed"
-                elif not end:  # only the first process has the summary
-                    continue
-                else:
-                    metric = next(k for k in end if k.startswith("eval/"))
-                    value = undefined.text(end[metric])
-                    result = f"{metric.removeprefix('eval/')} {value}"
-                    result = "diverged" if end["diverged"] else result
-                line = (
-                    f"{finished + done} of {len(runs)}  {names[run.folder]}: {result}"
-                )
-                console.print(line, soft_wrap=True)
-            if left := len(runs) - finished - done:
-                seconds = (time.monotonic() - begun) / done * left
-                console.print(f"{duration(seconds)} left for all", soft_wrap=True)
+        _note_programs(parts, fields)
+    names = display_names(runs)
+    tally = progress.Tally(console, finished, len(runs))
+    for label, parts in itertools.groupby(_failed_last(groups), lambda x: x[0].label):
+        for own in parts:
+            alike = kinds[batched.kind(own[0])]
+            for ended in _train_kind(alike, waiting, inputs.task_of(own[0]), console):
+                for run, end in ended:
+                    if isinstance(end, RunError):
+                        note_failure(end)
+                    if end:  # only the first process has the summary
+                        tally.add(names[run.folder], _result(end))
+                if tally.is_due:
+                    tally.show(label)
+        tally.show(label)
     if firsts and inputs.has_several_programs(firsts[0]):
-        console.print(
-            "Each seed was compiled separately, because its data change the task.",
-            soft_wrap=True,
-        )
+        reason = "each seed was compiled separately, because its data change the task"
+        _note(firsts[0], reason)
     return failures
+
+
+def _result(end: dict[str, Any] | RunError) -> str:
+    """Return the first metric of a run's summary, or the word for its fault."""
+    if isinstance(end, RunError):
+        return "failed"
+    if end["diverged"]:
+        return "diverged"
+    metric = next(key for key in end if key.startswith("eval/"))
+    return f"{metric.removeprefix('eval/')} {undefined.text(end[metric])}"
 
 
 def _failed_last(groups: list[list[Run]]) -> list[list[Run]]:
@@ -282,7 +280,7 @@ def _train_kind(
     parts = batched.splits(runs, needed) if needed else [runs]
     parts = [part for part in parts if _among(part, waiting)]
     fields = [*map(scalars.name, needed)]
-    _say_programs(console, [_among(part, waiting) for part in parts], fields)
+    _note_programs([_among(part, waiting) for part in parts], fields)
     for part in parts:
         if needed:  # with another value, the code may need further numbers
             yield from _train_kind(part, waiting, task, console)
@@ -327,20 +325,20 @@ def _train_in_turns(runs: Sequence[Run], grid: "Grid", reason: str, console) -> 
 
     left = [run for (run,) in _failed_last([[x] for x in sorted(runs, key=_by_data)])]
     if not (obstacle := sharing.obstacle(runs[0])):
-        _say(console, runs, "take turns in one program", reason)
+        _note_sharing(runs, "take turns in one program", reason)
         try:
             while left:
                 end = _train_single(left[0], _log(console), grid)
                 yield [(left.pop(0), end)]
         except sharing.CannotShare as error:
             obstacle = _in_words(error.__cause__ or error)
-    _say(console, left, f"in {len(left)} programs", obstacle)
+    _note_sharing(left, f"in {len(left)} programs", obstacle)
     for run in left:
         yield [(run, _train_single(run, _log(console)))]
 
 
-def _say_programs(console, parts: Sequence[list[Run]], fields: Sequence[str]) -> None:
-    """Say which fields give each part of a method's runs a program of its own."""
+def _note_programs(parts: Sequence[list[Run]], fields: Sequence[str]) -> None:
+    """Log which fields give each part of a method's runs a program of its own."""
     if len(parts) > 1 and fields:
         verb = "are" if fields[1:] else "is"
         reason = (
@@ -348,13 +346,20 @@ def _say_programs(console, parts: Sequence[list[Run]], fields: Sequence[str]) ->
             "compiled separately"
         )
         runs = [run for part in parts for run in part]
-        _say(console, runs, f"in {len(parts)} programs", reason)
+        _note_sharing(runs, f"in {len(parts)} programs", reason)
 
 
-def _say(console, runs: Sequence[Run], how: str, reason: str) -> None:
+def _note_sharing(runs: Sequence[Run], how: str, reason: str) -> None:
     if len(runs) > 1:
-        line = f"{runs[0].label}: {len(runs)} runs {how}: {reason}"
-        console.print(line, soft_wrap=True)
+        _note(runs[0], f"{runs[0].label}: {len(runs)} runs {how}: {reason}")
+
+
+def _note(run: Run, line: str) -> None:
+    """Add a line on programs to the log of a run's sweep."""
+    from bagua_jax import processes
+
+    if processes.is_first():
+        folders.log(run.folder.parent, line, folders.SWEEP_LOG)
 
 
 def _in_words(error: BaseException) -> str:

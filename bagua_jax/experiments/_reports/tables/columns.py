@@ -33,6 +33,7 @@ class Column:
         on_page: its name there, where no caption explains it; by default ``header``.
         is_cost: whether it also holds for a run that has diverged.
         missing: the cell of a run without it.
+        is_optional: whether tables leave it out if no run has more than 0.
         spare: if above 0, a narrow terminal may leave it out; the lowest goes first.
         factor: 100 if a page shows it in percent.
         remark: gives words for a run whose number has another meaning.
@@ -45,6 +46,7 @@ class Column:
     on_page: str = ""
     is_cost: bool = True
     missing: str = "-"
+    is_optional: bool = False
     spare: int = 0
     factor: int | None = None
     remark: Callable[[Finished], str] = lambda _: ""
@@ -55,6 +57,11 @@ class Column:
             return DIVERGED
         value = self.value(run)
         return self.missing if value is None or value != value else value
+
+    def tells_of(self, runs: Sequence[Finished]) -> bool:
+        """Return whether a table of these runs needs it."""
+        blank = 0, self.missing, "same", DIVERGED
+        return not self.is_optional or any(self.of(run) not in blank for run in runs)
 
     def mean(self, runs: Sequence[Finished]) -> float:
         """Average the seeds of a setting; NaN if one has no number."""
@@ -108,6 +115,7 @@ def of(runs: Sequence[Finished], place: Place) -> list[Column]:
             _consensus if place == "run" else _stored("consensus/distance_sq"),
             "{:.2g}".format,
             places=of_peers + on_page * has_peers,
+            is_optional=True,
             is_cost=False,
         ),
         *(_per_step(x, runs) for x in shown if x != "bytes" and not has_clock),
@@ -120,7 +128,8 @@ def of(runs: Sequence[Finished], place: Place) -> list[Column]:
             on_page="steps/s, measured",
         ),
     ]
-    return [_named(x, runs, place) for x in listed if place in x.places]
+    shown_here = (x for x in listed if place in x.places)
+    return [_named(x, runs, place) for x in shown_here if x.tells_of(runs)]
 
 
 def optional(columns: Sequence[Column], others: Mapping[str, int]) -> list[str]:
@@ -181,9 +190,17 @@ OF_WAITING = (
         "mean staleness",
         functools.partial(totals.of_clock, name="staleness_mean"),
         "{:.1f}".format,
+        is_optional=True,
         spare=8,
     ),
-    Column("unused jobs", totals.unused_share, "{:.1%}".format, spare=7, factor=100),
+    Column(
+        "unused jobs",
+        totals.unused_share,
+        "{:.1%}".format,
+        is_optional=True,
+        spare=7,
+        factor=100,
+    ),
 )
 """The columns of a clock that ``compare`` has too."""
 

@@ -15,7 +15,7 @@ from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.tables import columns
 from bagua_jax.experiments._reports.tables.export import Appended
-from bagua_jax.experiments._reports.terminal import Table, human_bytes
+from bagua_jax.experiments._reports.terminal import Definition, Table, human_bytes
 from bagua_jax.experiments._reports.time_and_bytes import costs, simulated, traffic
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -73,10 +73,31 @@ def few_evaluations(runs: Sequence[Finished]) -> list[str]:
     return []
 
 
+def _common_seeds(table: Standings) -> int:
+    """Return the number of seeds that each setting has; 0 if they differ."""
+    counts = {*map(len, table.groups.values())}
+    return counts.pop() if len(counts) == 1 else 0
+
+
+def in_terminal(table: Table) -> Table:
+    """Leave out a column of seeds whose cells are equal; the key has the number."""
+    if "seeds" not in table.headers:
+        return table
+    counts = {row[table.headers.index("seeds")].plain for row in table.rows}
+    return table.without(["seeds"]) if len(counts) == 1 else table
+
+
 def errors_note(table: Standings, seeds: int = 0) -> str:
     """Explain the errors; ``seeds`` is their number, if no column has it."""
-    count = f"{seeds} " if seeds else ""
-    return f"± is the {table.question.error_name} over {count}seeds."
+    name = table.question.error_name
+    note = Definition(f"± is the {name} over {f'{seeds} ' if seeds else ''}seeds.")
+    count = seeds or _common_seeds(table)
+    return note.short(f"± {name} of {count or 'the'} seeds")
+
+
+def mark_note(mark: str, meaning: str) -> str:
+    """Explain a mark after the name of a row."""
+    return Definition(f"{mark}: {meaning}.").short(f"{mark} {meaning}")
 
 
 def ranking_notes(table: Standings, by: str = "") -> list[str]:
@@ -85,10 +106,12 @@ def ranking_notes(table: Standings, by: str = "") -> list[str]:
     if not table.winners(by):
         return notes
     if by:
-        return [*notes, f"*: the fewest {costs.headers(table.runs)[by]}{among(table)}."]
-    notes.append(f"*: the best final {metric_name(table.metric)}{among(table)}.")
+        cost = costs.headers(table.runs)[by]
+        return [*notes, mark_note("*", f"the fewest {cost}{among(table)}")]
+    best = Definition(f"*: the best final {metric_name(table.metric)}{among(table)}.")
+    notes.append(best.short(f"* the best{among(table)}"))
     if table.differences:
-        notes.append(ranking.INTERVAL)
+        notes.append(Definition(ranking.INTERVAL).short("[95% interval]"))
     if any(map(table.unranked, table.contests_of_means)):
         notes.append("Single runs are not ranked against means.")
     return notes
@@ -157,7 +180,7 @@ def of_costs(
                 cells.append(cost_text(axis, mean, error if errors else math.nan))
         cells_of[headers[axis]] = cells
     if "predicted" in axes and simulated.has_clock(table.runs):
-        for column in columns.OF_WAITING:
+        for column in filter(lambda x: x.tells_of(table.runs), columns.OF_WAITING):
             cells_of[column.header] = [*map(column.cell, table.groups.values())]
         if any(run.summary.get("async") for run in table.runs):  # with real seconds
             optional = [x for x in optional if x != headers["seconds"]]
@@ -304,7 +327,7 @@ def of_finals(table: Standings, rename: Callable[[str], str] = str) -> Sheet:
         for name, runs in table.groups.items()
     ]
     headers = ["run", "seeds", f"final {table.metric.removeprefix('eval/')}"]
-    notes = ["The last record of each run."]
+    notes: list[str] = [Definition("The last record of each run.")]
     if table.has_seeds:
         notes.append(errors_note(table))
     records = [_final_record(table, x) | field_record(table, x) for x in table.groups]

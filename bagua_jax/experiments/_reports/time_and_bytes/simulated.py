@@ -7,11 +7,11 @@ import numpy as np
 
 from bagua_jax.experiments._config import Conditions, ConfigError
 from bagua_jax.experiments._costs import totals
+from bagua_jax.experiments._reports.terminal import Definition
 from bagua_jax.experiments._store import series
 from bagua_jax.experiments.runs.finished import Finished
 
 _POINTS = 500  # of a curve that has a value in every step
-TOTALS = "Totals are of all workers and the whole run."
 
 
 def has_clock(runs: Iterable[Finished]) -> bool:
@@ -78,8 +78,8 @@ def notes(runs: Sequence[Finished]) -> list[str]:
         )
     lines = [
         f"Time is simulated from step_seconds and slowdown; {messages}.",
-        "Staleness: the updates or exchanges during a job.",
-        "Unused jobs were cancelled, or still running at the last update.",
+        Definition("Staleness: the updates or exchanges during a job."),
+        Definition("Unused jobs were cancelled, or still running at the last update."),
     ]
     if any(x.run.workers == 1 and (x.run.link or x.run.slowdown) for x in runs):
         lines.append("A worker alone has no link and no slowdown.")

@@ -177,6 +177,23 @@ def test_an_unknown_flag_gets_a_suggestion(lab):
         assert status == 2 and "did you mean --optimizer.learning-rate?" in err
 
 
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("run digits --warmup-steps=9", "with --grid algorithms.qadam.warmup_steps="),
+        ("sweep digits --grid seed=0 --time 5", "did you mean --sbatch time=...?"),
+        ("sweep digits --grid seed=0 --lancher slurm", "--launcher"),
+        ("run digits --steps 5 extra", "extra"),
+        ("compare runs --seed 1", "--seed"),
+        ("run digits --claims x", "--claims"),
+    ],
+)
+def test_no_unknown_word_is_dropped_or_suggested(lab, line, words):
+    status, _, err = lab.main(*line.split())
+    assert status == 2 and words in err
+    assert f"did you mean {line.split()[-2]}?" not in err
+
+
 def test_list_accepts_call_notation(lab):
     plain, written = (lab.main("list", name) for name in ("topk", "topk(ratio=0.1)"))
     assert plain == written and plain[0] == 0

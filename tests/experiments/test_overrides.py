@@ -14,7 +14,7 @@ import yaml
 from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import cli, load, tasks
 from bagua_jax.experiments._cli import tune
-from bagua_jax.experiments._cli.lifecycle import list_flags
+from bagua_jax.experiments._cli.lifecycle import flag_parser
 from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments._setup import catalog, sweep
 
@@ -288,8 +288,8 @@ def test_every_list_flag_of_every_command_adds_up():
             if typing.get_origin(hint) is tuple:
                 flag = f"--{name.replace('_', '-')}"
                 words = [command, flag, "1", "--x", "-2", f"{flag}=3", f"--{name}", "4"]
-                joined = [command, flag, "1", "3", "4", "--x", "-2"]
-                assert list_flags.joined(words, flags) == joined
+                joined = [command, "--x", "-2", flag, "1", "3", "4"]
+                assert flag_parser.join_lists(words, flags) == joined
                 seen.add(name)
     assert {"grid", "table", "against", "loss_from", "pace", "addresses"} <= seen
     words = ["--algorithms", "[{name: d2, label: x}]", "--track", "a", "--track=b"]

@@ -117,7 +117,8 @@ def test_a_sweep_finishes_even_if_all_swept_values_diverge(lab):
 def test_a_sweep_can_be_submitted_as_a_job_array(lab, monkeypatch):
     seen = lab.root / "seen"
     program = lab.root / "sbatch"
-    program.write_text(f"#!/bin/sh\ncat $1 > {seen}\necho Submitted batch job 7\n")
+    copy_script = f'for last; do :; done; cat "$last" > {seen}'
+    program.write_text(f"#!/bin/sh\n{copy_script}\necho Submitted batch job 7\n")
     program.chmod(program.stat().st_mode | stat.S_IXUSR)
     monkeypatch.setenv("PATH", f"{lab.root}:/usr/bin:/bin")
     changes = SMALL | {"sweep": {"seed": "0..3"}, "output": str(lab.root / "runs")}

@@ -299,8 +299,8 @@ def test_classes_may_be_a_column_or_one_hot_rows(y):
 
 
 def test_classes_that_would_not_be_trained_as_classes_are_named():
-    with pytest.raises(ValueError, match="an output for each class, also for two"):
-        from_model(nn.Dense(1), X, Y > 0)
+    with pytest.raises(ValueError, match="fits only the classes 0 and 1; got 0 to 2"):
+        from_model(nn.Dense(1), X, Y)
 
 
 @pytest.mark.parametrize(

@@ -87,5 +87,5 @@ def test_training_and_evaluation_equal_an_independent_resnet(tmp_path, model, bl
         np.testing.assert_allclose(found, right, rtol=1e-4, atol=1e-5)
 
     logits, _ = resnet(params, running, x / 255, blocks, is_training=False)
-    scores = jax.jit(task.evaluate.per_sample)(params, batch, *[state] * bool(state))
-    np.testing.assert_allclose(scores["loss"], cross_entropies(logits), atol=1e-4)
+    found = jax.jit(task.evaluate.predict)(params, batch, *[state] * bool(state))
+    np.testing.assert_allclose(*map(cross_entropies, (found, logits)), atol=1e-4)

@@ -528,6 +528,7 @@ def _save_report(command: AsyncCommand, run, task, data, folder: Path, console) 
         replay,
         why_not_replayed,
     )
+    from bagua_jax.experiments._train.summary import of_classes
     from bagua_jax.experiments.runs import finished
 
     metrics = list(results.averaged(run, task, data, folder))
@@ -537,6 +538,7 @@ def _save_report(command: AsyncCommand, run, task, data, folder: Path, console) 
         "label": folder.name.removesuffix(f"-s{run.seed}"),
         "algorithm": run.algorithm.name,
         "steps": last["step"],
+        **of_classes(last, data.train),
         "diverged": False,
         **{k: v for k, v in last.items() if k != "step"},
         "wire": None,  # traffic depends on which workers meet, and when

@@ -71,7 +71,7 @@ def execute(command: RunCommand) -> base.Outcome:
     from bagua_jax.experiments._jobs import attempts, supervise
     from bagua_jax.experiments._reuse import questions
     from bagua_jax.experiments._setup.data import inputs
-    from bagua_jax.experiments._step import devices, program
+    from bagua_jax.experiments._step import devices, evaluation, program
     from bagua_jax.experiments._train import checks, progress, train
     from bagua_jax.processes import _shared_folder
 
@@ -93,6 +93,8 @@ def execute(command: RunCommand) -> base.Outcome:
                     devices.make_workers(alike[0])  # refuses them before any run trains
                 data = inputs.data_of(alike[0])
                 eval_metrics = checks.try_out(alike, task, data, notes.append)
+                if stated:
+                    eval_metrics += evaluation.further_metrics(task, data)
                 for run in alike if stated else ():
                     known = program.metric_names(run, eval_metrics)
                     claims.check_metrics(stated, run, known)

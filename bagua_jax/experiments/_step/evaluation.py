@@ -17,21 +17,24 @@ from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._step.devices import to_host
 from bagua_jax.experiments._step.program import Program, TrainState
 from bagua_jax.experiments.config.messages import Diverged, RunError
-from bagua_jax.experiments.tasks import Task, _from_loss
+from bagua_jax.experiments.tasks import Data, Task, _from_loss, _scores
 from bagua_jax.experiments.tasks._chunks import limited
+from bagua_jax.experiments.tasks._owners import clients_of
+from bagua_jax.experiments.tasks._supervised import Evaluation
 
 _SMALL_LOSS = 2  # a smaller training loss can double by the noise of its batch
 _QUEUED_BYTES = 2**20  # smaller evaluations start together; waiting would dominate
+_SCORES = object()  # a judge returns them next to the metrics
 
 
 @functools.lru_cache(maxsize=4)
 def compile_judge(task: Task) -> Callable[..., dict]:
     """Compile a task's ``evaluate``, and keep the order of its metrics."""
-    names: list[str] = []
+    names: list[object] = []
 
     @jax.jit
     def metric_values(params, test, state):
-        found = task.metrics(params, test, state)
+        found = _metrics_and_scores(task, params, test, state)
         names[:] = found  # jit would sort the keys of a returned dict
         return list(found.values())
 
@@ -39,6 +42,25 @@ def compile_judge(task: Task) -> Callable[..., dict]:
         return dict(zip(names, metric_values(params, test, state), strict=True))
 
     return judge
+
+
+def _metrics_and_scores(task: Task, params: Any, test: Any, state: Any) -> dict:
+    if not isinstance(task.evaluate, Evaluation):
+        return task.metrics(params, test, state)
+    scored = task._replace(evaluate=task.evaluate.with_scores)
+    metrics, scores = scored.metrics(params, test, state)
+    return {**metrics, _SCORES: scores}  # pyright: ignore
+
+
+def further_metrics(task: Task, data: Data) -> list[str]:
+    """Name the metrics that a run records besides those of the task's ``evaluate``."""
+
+    def scores(test):
+        params, state = task.params_and_state(jax.random.key(0))
+        found = _metrics_and_scores(task, params, test, state)
+        return found.get(_SCORES, _scores.Scores())
+
+    return _scores.names(jax.eval_shape(scores, data.test), clients_of(data))
 
 
 def judge_of(run: Run, task: Task, batch_size: int) -> Callable[..., dict]:
@@ -88,6 +110,7 @@ def measure(
     each_worker: bool = True,
     is_rising: bool = False,
     loss: float = math.inf,
+    by_client: _scores.ByClient | None = None,
 ) -> dict[str, Any]:
     """Evaluate a model on the test data.
 
@@ -103,6 +126,7 @@ def measure(
             metric then is an overflow, and otherwise undefined.
         loss: the training loss. If it is rising and not small, a NaN is an overflow
             too, unless the task has a metric ``loss`` that would show one.
+        by_client: groups the average model's results by the test samples' clients.
 
     Returns:
         ``eval/<name>`` for each metric of the task. If workers have their own
@@ -129,18 +153,24 @@ def measure(
         return found
 
     def read(found):
-        return {f"eval/{name}": float(np.asarray(x)) for name, x in found.items()}
+        numbers = {k: float(np.asarray(x)) for k, x in found.items() if k != _SCORES}
+        numbers |= _scores.of_classes(found.get(_SCORES, _scores.Scores()))
+        return {f"eval/{name}": value for name, value in numbers.items()}
 
     state_mean, _, are_equal = _reduced(state)
     mean, distance, are_params_equal = (
         _reduced(params) if stacked else (params, 0, True)
     )
-    each = [read(begin(mean, state_mean))]
-    metrics: dict[str, float | None] = dict(each[0])
+    of_mean = begin(mean, state_mean)
+    each = [read(of_mean)]
+    metrics: dict[str, Any] = dict(each[0])
+    if by_client and _SCORES in of_mean:
+        extremes = by_client.extremes(of_mean[_SCORES])
+        metrics |= {f"eval/{name}": value for name, value in extremes.items()}
     has_blown_up = is_rising and loss > _SMALL_LOSS and "eval/loss" not in metrics
     undefined = [
         name
-        for name, value in each[0].items()
+        for name, value in metrics.items()
         if name != "eval/loss"
         and not has_blown_up
         and (math.isnan(value) or (math.isinf(value) and not is_rising))

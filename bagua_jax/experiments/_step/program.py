@@ -312,7 +312,9 @@ def metric_names(run: Run, judged: Sequence[str]) -> dict[bool, list[str]]:
     if catalog.entry(run.algorithm.name).own_params:
         has_own_models = run.eval_workers and not server.has_server(run)
         ends = ("min", "max", "mean") if has_own_models else ()
-        names += [f"{n}_worker_{end}" for n in names for end in ends]
+        names += [
+            f"{n}_worker_{end}" for n in names if "_client_" not in n for end in ends
+        ]
         by_step = ["train/loss", *names, "consensus/distance_sq"]
     else:
         by_step = ["train/loss", *names]

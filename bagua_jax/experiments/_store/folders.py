@@ -72,6 +72,7 @@ __all__ = [
     "REPLACED",
     "SUMMARY",
     "TIMING",
+    "UNEQUAL_CLASSES",
     "RunFolder",
     "Stored",
     "find",
@@ -96,6 +97,9 @@ REPLACED = "replaced"
 
 IS_OPTIMIZER = "is_optimizer"
 """A summary has this key if its custom algorithm is an optimizer."""
+
+UNEQUAL_CLASSES = "has_unequal_classes"
+"""A summary has this key if its balanced accuracy says more than its accuracy."""
 
 _STAMP_REGEX = re.compile(
     r"# bagua-jax (\S+), format (\d+), run (\w+)\r?$", re.MULTILINE

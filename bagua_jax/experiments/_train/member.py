@@ -22,7 +22,7 @@ from bagua_jax.experiments._step.federated import Population
 from bagua_jax.experiments._step.program import Program
 from bagua_jax.experiments._step.sharing import Grid
 from bagua_jax.experiments._step.step import model_state
-from bagua_jax.experiments._store import checkpoint, encodings
+from bagua_jax.experiments._store import checkpoint, client_results, encodings
 from bagua_jax.experiments._store.folders import METRICS, TIMING, RunFolder
 from bagua_jax.experiments._store.integrity import Mark
 from bagua_jax.experiments._store.trackers import Log, _may_stop, track
@@ -34,6 +34,8 @@ from bagua_jax.experiments.config.messages import (
     describe_exception,
 )
 from bagua_jax.experiments.tasks import Data, Task
+from bagua_jax.experiments.tasks._owners import clients_of
+from bagua_jax.experiments.tasks._scores import ByClient
 
 _DIVERGED_RATIO = 1e6
 """A run with ``may_diverge`` ends if its loss exceeds this times max(1, first loss)."""
@@ -77,6 +79,7 @@ class Member:
         self.end: tuple[dict[str, Any], dict[str, Mark]] | RunError | None = None
         self._marks: dict[str, Mark] = {}
         self._undefined: set[str] = set()
+        self._by_client = ByClient(clients_of(data))
         self._tracker_error: Exception | None = None
         self._source: stepping.Source | None = None
         if processes.is_first():
@@ -215,6 +218,7 @@ class Member:
                 state,
                 is_rising=is_rising,
                 loss=loss,
+                by_client=self._by_client,
                 **options,
             )
         evaluation.require_finite(found)
@@ -285,6 +289,8 @@ class Member:
             if model is not None:
                 beat("evaluating", self.run.label, step)
                 records[-1] |= self.evaluate(program, judge, model, state, means[-1])
+                if step == self.run.steps and processes.is_first():
+                    client_results.record(self.run, self._by_client)
         except (Diverged, _InvalidBytes) as error:
             end = error
         self.write(records, {"step": step, **stretch})

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import jax
+import numpy as np
 
 from bagua_jax import processes
 from bagua_jax._internal.system import machine
@@ -18,9 +19,14 @@ from bagua_jax.experiments._step.reports import OF_METHOD
 from bagua_jax.experiments._step.sharing import Grid
 from bagua_jax.experiments._step.stepping import Source
 from bagua_jax.experiments._store import series
-from bagua_jax.experiments._store.folders import IS_OPTIMIZER, METRICS, TIMING
+from bagua_jax.experiments._store.folders import (
+    IS_OPTIMIZER,
+    METRICS,
+    TIMING,
+    UNEQUAL_CLASSES,
+)
 from bagua_jax.experiments._store.integrity import Journal, Mark
-from bagua_jax.experiments.tasks import Task
+from bagua_jax.experiments.tasks import Task, _scores
 
 SKIP_METRIC = "train/skipped_by"
 """Metric of a skipped step: number of workers whose loss or gradient was not finite. It
@@ -70,6 +76,7 @@ def summarize(
         **({"formulas": formulas} if formulas else {}),
         **({"better": task.better} if task.better else {}),
         **({IS_OPTIMIZER: True} if _is_own_optimizer(run) else {}),
+        **of_classes(final, source.feed.train),
         "diverged": diverged,
         "train/loss_last_10": sum(losses) / len(losses) if losses else None,
         **final,
@@ -80,6 +87,14 @@ def summarize(
         "devices": jax.devices()[0].device_kind,
     }
     return summary, {name: journal.mark for name, journal in journals.items()}
+
+
+def of_classes(final: Mapping[str, Any], train: Any) -> dict[str, bool]:
+    """Mark a run whose accuracy flatters, if it has recorded a balanced one."""
+    labels = train.get("y") if isinstance(train, dict) else None
+    if "eval/balanced_accuracy" not in final or not isinstance(labels, np.ndarray):
+        return {}
+    return {UNEQUAL_CLASSES: True} if _scores.are_unequal(labels) else {}
 
 
 def _is_own_optimizer(run: Run) -> bool:

@@ -24,10 +24,10 @@ from bagua_jax._internal.old_versions.runs import format_1
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup.data import split_seed
-from bagua_jax.experiments._store import checkpoint, encodings, sealing
+from bagua_jax.experiments._store import checkpoint, client_results, encodings, sealing
 from bagua_jax.experiments._store.checkpoint import Arrays
 from bagua_jax.experiments._train.asynchronous import results
-from bagua_jax.experiments.config.messages import RunError
+from bagua_jax.experiments.config.messages import ConfigError, RunError, unknown
 from bagua_jax.experiments.runs import _as_trained
 from bagua_jax.experiments.tasks._table_features import Encoding, encoding_of
 
@@ -88,6 +88,23 @@ class Trained:
         if encoding is None:
             return None
         return {name: np.asarray(value) for name, value in encoding.items()}
+
+    def by_client(self, metric: str) -> client_results.Results:
+        """Return a metric of the final model on each client's own test samples."""
+        folder = self._folder()
+        if self.summary.get("diverged"):
+            raise RunError(f"{folder} has diverged, so it has no results by client.")
+        results = client_results.read(self.run.stored_in(folder, self.run.key))
+        if not results:
+            raise ConfigError(
+                f"clients: {folder} has no results by client. They need `clients=` in "
+                "table or from_model, also for a test set of its own. A regression's "
+                "own loss must return a value for each sample. If all that holds, "
+                "train again with --overwrite."
+            )
+        if (name := metric.removeprefix("eval/")) not in results:
+            raise unknown("clients", metric, results, "metric by client")
+        return results[name]
 
     def _encoding_from_file(self, kind: str) -> Encoding | None:
         """Read the data again, for a run that has not stored its encoding."""

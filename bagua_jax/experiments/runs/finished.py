@@ -3,7 +3,7 @@
 import operator
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, overload
 
 import numpy as np
 
@@ -112,20 +112,36 @@ class Finished(NamedTuple):
                 return self._trained.table()
             return self._trained.tree(parts.index(part))
 
+    @overload
+    def clients(self) -> list[Any]: ...
+    @overload
+    def clients(self, metric: str) -> dict[Any, float | None]: ...
     @keywords.in_python
-    def clients(self) -> list[Any]:
-        """Return the training samples of each client, for results by client.
+    def clients(self, metric: str | None = None) -> Any:
+        """Return each client's training samples, or its final result.
 
-        The task makes its data again, with the run's seed and ``sharding``. Each item
-        is like a batch of the task.
+        Args:
+            metric: ``"accuracy"``, or ``"loss"`` for a regression. The task must be a
+                ``table`` or ``from_model`` whose test samples have clients.
+
+        Returns:
+            With a metric, the final model's value on each client's own test samples, by
+            the client's id; ``None`` for a client without any. Otherwise a list of
+            training samples, each like a batch of the task. For these the task makes
+            its data again, with the run's seed and ``sharding``.
 
         Raises:
-            ConfigError: if the task cannot be loaded, or its data have changed.
+            ConfigError: if the run has not recorded the metric by client; or if the
+                task cannot be loaded, or its data have changed.
 
         Example::
 
+            print(run.clients("accuracy"))  # {'east': 0.97, 'north': 0.96, ...}
             losses = [task.loss(run.model(), samples) for samples in run.clients()]
         """
+        if metric is not None:
+            return self._trained.by_client(metric)
+
         import jax
 
         from bagua_jax.experiments._setup.data import inputs, partitions

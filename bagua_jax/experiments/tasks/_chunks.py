@@ -17,38 +17,28 @@ from bagua_jax.training._per_worker import convolutions
 _MAX_BYTES = 64 * 2**20  # of one array; a layer of ResNet-18 for 256 CIFAR images
 
 
-@dataclasses.dataclass(frozen=True)
-class Chunked:
-    """A task's ``evaluate``, of which only the part that is per sample is split.
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Chunks:
+    """How a task's ``evaluate`` passes its test set through the model.
 
     The test set is one chunk if the model then computes no array above 64 MiB, or if
     a sample's result may depend on the other samples.
 
     Attributes:
-        per_sample: ``(params, samples, *state) -> results``, a tree of arrays with an
-            axis of samples.
-        summarize: ``(results, test) -> metrics``; it gets the results of all samples,
-            so a metric need not be a mean.
         samples: upper limit on the size of a chunk, if the test set is split.
-        is_independent: whether ``per_sample`` is known to treat each sample alone.
+        is_independent: whether the model is known to treat each sample alone.
             Otherwise its program must show that.
     """
 
-    per_sample: Callable[..., Any]
-    summarize: Callable[[Any, Any], dict[str, jax.Array]]
     samples: int | None = None
     is_independent: bool = False
 
-    def __call__(self, params: Any, test: Any, *args: Any, **kwargs: Any) -> Any:
-        """Return the metrics; further arguments are passed to ``per_sample``."""
-
-        def compute(samples):
-            return self.per_sample(params, samples, *args, **kwargs)
-
+    def results(self, compute: Callable[[Any], Any], test: Any) -> Any:
+        """Return ``compute(test)``, a tree of arrays with an axis of samples."""
         count = len(jax.tree.leaves(test)[0])
         fit = max(1, count * _MAX_BYTES // max(1, sizes.largest_array(compute, test)))
         if fit >= count:
-            return self.summarize(compute(test), test)
+            return compute(test)
         size = min(fit, self.samples or fit)
         if not self.is_independent and (reason := dependence(compute, test, size)):
             warn(
@@ -56,8 +46,31 @@ class Chunked:
                 f"because chunks could change its outputs: {reason}. If the memory is "
                 "too small for that, use fewer test samples or your own `evaluate`."
             )
-            return self.summarize(compute(test), test)
-        return self.summarize(_in_chunks(compute, test, count, size), test)
+            return compute(test)
+        return _in_chunks(compute, test, count, size)
+
+
+@dataclasses.dataclass(frozen=True)
+class Chunked(Chunks):
+    """A task's ``evaluate``, of which only the part that is per sample is split.
+
+    Attributes:
+        per_sample: ``(params, samples, *state) -> results``, a tree of arrays with an
+            axis of samples.
+        summarize: ``(results, test) -> metrics``; it gets the results of all samples,
+            so a metric need not be a mean.
+    """
+
+    per_sample: Callable[..., Any]
+    summarize: Callable[[Any, Any], dict[str, jax.Array]]
+
+    def __call__(self, params: Any, test: Any, *args: Any, **kwargs: Any) -> Any:
+        """Return the metrics; further arguments are passed to ``per_sample``."""
+
+        def compute(samples):
+            return self.per_sample(params, samples, *args, **kwargs)
+
+        return self.summarize(self.results(compute, test), test)
 
 
 def limited(task: Task, samples: int) -> Task:
@@ -65,7 +78,7 @@ def limited(task: Task, samples: int) -> Task:
 
     A user's own ``evaluate`` is never split, because it need not be a mean.
     """
-    if not isinstance(task.evaluate, Chunked):
+    if not isinstance(task.evaluate, Chunks):
         return task
     return task._replace(evaluate=dataclasses.replace(task.evaluate, samples=samples))
 

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal.jaxprs import digests
-from bagua_jax.experiments.tasks._owners import owners_of
+from bagua_jax.experiments.tasks._owners import clients_of, owners_of
 from bagua_jax.experiments.tasks.data import Data
 
 Fingerprint = tuple[str, float, float]
@@ -28,7 +28,7 @@ _FLOAT64_ROUNDING = 1e-12
 
 def of(data: Data) -> Fingerprint:
     """Sum up the data, so that other values and another order both show."""
-    leaves = jax.tree.leaves((*data, owners_of(data)))
+    leaves = _leaves(data)
     exact = hashlib.sha256()
     floats = [np.zeros(0)]
     for leaf in leaves:
@@ -69,7 +69,7 @@ def exact(data: Data) -> Exact:
     rounded: dict[int, str] = {}  # replaces some of the parts
     is_lazy = False
     is_large = False
-    for leaf in jax.tree.leaves((*data, owners_of(data))):
+    for leaf in _leaves(data):
         parts.append(getattr(leaf, "shape", ()))
         if isinstance(leaf, np.ndarray) and leaf.nbytes > _MAX_EXACT_BYTES:
             is_large = True
@@ -88,6 +88,12 @@ def are_equal(a: Fingerprint, b: Fingerprint, *, in_float64: bool = False) -> bo
     """Return whether two fingerprints are of the same data, up to rounding."""
     tolerance = _FLOAT64_ROUNDING if in_float64 else _ROUNDING
     return a[0] == b[0] and math.dist(a[1:], b[1:]) <= tolerance * a[2]
+
+
+def _leaves(data: Data) -> list[Any]:
+    clients = clients_of(data)
+    of_test = clients.of_test if clients and clients.are_given else None
+    return jax.tree.leaves((*data, owners_of(data), of_test))
 
 
 def _sample(leaf: Any, most: int) -> np.ndarray:

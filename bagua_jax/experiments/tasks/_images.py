@@ -96,9 +96,9 @@ def images(
             batch = batch | {"x": crop_and_flip(own, batch["x"])}
         return on_floats.loss(params, as_floats(params, batch), key, **state)
 
-    def per_sample(params, samples, *args, **state):
+    def predict(params, samples, *args, **state):
         samples = as_floats(params, samples)
-        return on_floats.evaluate.per_sample(params, samples, *args, **state)
+        return on_floats.evaluate.predict(params, samples, *args, **state)
 
     def data(seed, workers):
         scaling = {"mean": np.ravel(mean).tolist(), "scale": np.ravel(scale).tolist()}
@@ -110,7 +110,7 @@ def images(
         loss=loss,
         data=data,
         evaluate=dataclasses.replace(
-            on_floats.evaluate, per_sample=per_sample, is_independent=model in MODELS
+            on_floats.evaluate, predict=predict, is_independent=model in MODELS
         ),
     )
 

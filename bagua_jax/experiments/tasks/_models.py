@@ -5,10 +5,12 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
 from bagua_jax._internal import precision
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments.tasks import (
     _broadcasts,
@@ -28,7 +30,7 @@ def from_model(
     x: Any,
     y: Any,
     *,
-    test: float | tuple[Any, Any] = 0.2,
+    test: float | tuple[Any, Any] | tuple[Any, Any, Any] = 0.2,
     loss: _supervised.Loss | None = None,
     title: str = "",
     clients: Any = None,
@@ -54,21 +56,27 @@ def from_model(
             they take it.
         x: inputs, an array or a tree of arrays with N samples along the first axis.
         y: targets of the N samples: integer classes from 0, or floats. With the default
-            loss, classes may also be a column [N, 1], or one-hot rows.
+            loss, classes may also be a column [N, 1], or one-hot rows. For the
+            classes 0 and 1, the model may return a single logit.
             The class -100 is padding, and counts in neither that loss nor the accuracy.
             With your own loss, the accuracy leaves out all negative classes.
         test: the share of samples that the run's seed sets aside for the evaluation;
-            or the test set ``(x, y)``.
+            or the test set, ``(x, y)`` or ``(x, y, clients)``.
         loss: ``(outputs, y) -> loss``, which is averaged if it is an array. By default
             the cross-entropy for classes, and the mean squared error for floats. An
             evaluation calls your loss once, with the outputs of all test samples.
         title: shown in tables and figures; by default the name of the model's class.
         clients: the owner of each of the N samples, as any numbers or strings; for
             ``sharding: natural``. Clients are numbered in the sorted order of these
-            ids. The test split leaves each client at least one training sample.
+            ids. The test split leaves each client at least one training sample, and
+            the test samples keep their clients.
 
     Returns:
-        A task whose metrics are the accuracy (for classes) and the loss.
+        A task whose metrics are the accuracy (for classes) and the loss. For up to
+        100 classes, or 25 with a label for each token, a run also records
+        ``balanced_accuracy`` and the macro ``f1``, and ``auc`` for two. If the test
+        samples have clients, it records ``accuracy_client_min`` and ``_p10``; for a
+        regression, ``loss_client_max`` and ``_p90``.
 
     Raises:
         TypeError: if the model is not of one of the three libraries.
@@ -91,9 +99,7 @@ def from_model(
         raise ValueError(
             f"from_model: test must be a share between 0 and 1, or (x, y); got {test}."
         )
-    if clients is not None:
-        count = len(jax.tree.leaves(sets[""])[0])
-        clients = _owners.numbered(clients, count, "from_model: clients")
+    owners, ids, tested = _clients(clients, test, sets)
     example = jax.tree.map(lambda array: array[:2], sets[""]["x"])
     name, (init, apply) = _modules.as_functions(model, example)
     init = _traced_once(init)
@@ -108,6 +114,10 @@ def from_model(
         _broadcasts.refuse(loss, output_types, sets[""])
     else:
         outputs = output_types(example)
+        if _is_one_logit(outputs, [samples["y"] for samples in sets.values()]):
+            _refuse_a_probability(apply, params, state, example)
+            apply = _with_two_logits(apply)
+            outputs = output_types(example)
         for samples in sets.values() if _are_one_hot(sets.values(), outputs) else ():
             samples["y"] = samples["y"].argmax(-1).astype(np.int32)
         for which, samples in sets.items():
@@ -131,16 +141,25 @@ def from_model(
     def data(seed, workers):
         del workers
         if not isinstance(test, tuple | list):
-            return _supervised.split(x, y, test, seed, clients)
+            return _supervised.split(x, y, test, seed, owners, ids)
         found = Data(sets[""], _supervised.groups(y), sets["test "])
-        return found if clients is None else _owners.with_owners(found, clients)
+        return found if owners is None else _owners.with_owners(found, owners, tested)
+
+    evaluate = _supervised.Evaluation(
+        predict,
+        loss,
+        is_padded=is_padded,
+        by_class=True,
+        by_client=bool(tested if "test " in sets else ids),
+        is_binary=loss is not None and all(_is_binary(s["y"]) for s in sets.values()),
+    )
 
     return Task(
         title or name,
         lambda key: init(key)[0],
         batch_loss,
         data,
-        _supervised.evaluation(predict, loss, is_padded=is_padded),
+        evaluate,
         (lambda batch: _supervised.labeled(batch["y"])) if is_weighted else None,
         takes_key=True,
         init_state=(lambda key: init(key)[1]) if has_state else None,
@@ -166,7 +185,79 @@ def _traced_once(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]
     return call
 
 
+# --- one logit for two classes ---
+
+
+def _is_one_logit(outputs: Any, targets: list[Any]) -> bool:
+    """Return whether a model has one output for each label, and these are 0 or 1."""
+    shape = getattr(outputs, "shape", ())
+    return (len(shape) == 1 or shape[-1:] == (1,)) and all(
+        _supervised.are_classes(y)
+        and y.size
+        and y.max() <= 1
+        and _negatives_are_padding(y)
+        for y in targets
+    )
+
+
+def _with_two_logits(apply: Callable[..., Any]) -> Callable[..., Any]:
+    """Give class 0 the logit 0; the softmax is then the sigmoid of the other one."""
+
+    def two_logits(*arguments: Any) -> tuple[jax.Array, Any]:
+        logit, state = apply(*arguments)
+        logit = logit[:, None] if logit.ndim == 1 else logit
+        return jnp.concatenate([jnp.zeros_like(logit), logit], -1), state
+
+    return two_logits
+
+
+def _refuse_a_probability(apply: Callable[..., Any], *arguments: Any) -> None:
+    """Refuse an output between 0 and 1, which as a logit would always mean class 1."""
+    traced = jax.make_jaxpr(lambda *x: apply(*x, None)[0])(*arguments)
+    computing = [
+        equation.primitive.name
+        for equation in forms.all_equations(traced.jaxpr)
+        if equation.primitive.name not in kinds.MOVES | kinds.COPIES
+        and not forms.called(equation)
+    ]
+    if computing[-1:] == ["logistic"]:
+        raise ValueError(
+            "from_model: the default loss takes the model's one output as a logit, but "
+            "the model ends with a sigmoid. Remove the sigmoid, or pass your own loss."
+        )
+
+
+def _is_binary(y: Any) -> bool:
+    """Return whether each sample has one target, which is 0 or 1."""
+    is_column = isinstance(y, np.ndarray) and y.size == len(y)
+    return is_column and bool(((y == 0) | (y == 1)).all())
+
+
 # --- data ---
+
+
+def _clients(
+    clients: Any, test: Any, sets: dict[str, dict[str, Any]]
+) -> tuple[np.ndarray | None, list[_owners.Name], _owners.Clients | None]:
+    """Return the owners of x, their ids, and the clients of a given test set."""
+
+    def checked(ids: Any, which: str) -> list[_owners.Name]:
+        count = len(jax.tree.leaves(sets[which])[0])
+        return _owners.checked(ids, count, f"from_model: {which}clients")
+
+    of_test = test[2] if "test " in sets and len(test) > 2 else None
+    if clients is None:
+        if of_test is not None:
+            raise ValueError(
+                "from_model: the test samples have clients, but x has none. Pass "
+                "clients= too, or test=(x, y)."
+            )
+        return None, [], None
+    owners, ids = _owners.numbered(checked(clients, ""))
+    if of_test is None:
+        return owners, ids, None
+    numbers, names = _owners.numbered(checked(of_test, "test "), ids)
+    return owners, ids, _owners.Clients(names, numbers, are_given=True)
 
 
 def _samples(x: Any, y: Any, which: str) -> dict[str, Any]:
@@ -208,8 +299,9 @@ def _default_targets(samples: dict[str, Any], outputs: Any, which: str) -> np.nd
     if outputs.ndim < 2 or outputs.shape[-1] < 2:
         raise ValueError(
             f"from_model: {which}y has integers, which are classes, but the model has "
-            "one output. Give it an output for each class, also for two classes; or "
-            "pass y.astype(float) for a regression."
+            f"one output, which fits only the classes 0 and 1; got {y.min()} to "
+            f"{y.max()}. Number two classes 0 and 1, give the model an output for each "
+            "class, or pass y.astype(float) for a regression."
         )
     if y.ndim == outputs.ndim and y.shape[-1] == 1:
         y = y[..., 0]

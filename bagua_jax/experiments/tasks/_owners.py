@@ -1,28 +1,49 @@
-"""The natural owners of training samples, such as the writers of digits."""
+"""The natural owners of samples, such as the writers of digits."""
 
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from bagua_jax.experiments.tasks.data import Data
+
+Name = str | int | float
+
+
+class Clients(NamedTuple):
+    """The clients of the test samples.
+
+    Attributes:
+        names: the id of each client. Those that have only test samples come last.
+        of_test: [N] the client of each test sample, as an index into ``names``.
+        are_given: whether ``of_test`` is an input. Otherwise the split has made it of
+            the samples and their owners.
+    """
+
+    names: list[Name]
+    of_test: np.ndarray
+    are_given: bool = False
 
 
 class _Owned(Data):
     """Data with owners. They are no field, so that other samples lose them."""
 
     owners: np.ndarray | None = None
+    clients: Clients | None = None
 
     def _replace(self, **changes: Any) -> Any:  # pyright: ignore
         data = Data(*self)._replace(**changes)
         if self.owners is None or len(data.labels) != len(self.owners):
             return data
-        return with_owners(data, self.owners)
+        clients = self.clients if data.test is self.test else None
+        return with_owners(data, self.owners, clients)
 
 
-def with_owners(data: Data, owners: np.ndarray) -> Data:
+def with_owners(data: Data, owners: np.ndarray, clients: Clients | None = None) -> Data:
     """Attach the client of each training sample: [N] int, from 0 and without gaps."""
     owned = _Owned(*data)
     owned.owners = np.asarray(owners)
+    owned.clients = clients
     return owned
 
 
@@ -31,20 +52,46 @@ def owners_of(data: Data) -> np.ndarray | None:
     return data.owners if isinstance(data, _Owned) else None
 
 
-def numbered(ids: Any, samples: int, where: str) -> np.ndarray:
+def clients_of(data: Data) -> Clients | None:
+    """Return the clients of the test samples, or ``None`` if these have none."""
+    return data.clients if isinstance(data, _Owned) else None
+
+
+def numbered(
+    ids: Sequence[Name], known: Sequence[Name] = ()
+) -> tuple[np.ndarray, list[Name]]:
     """Number the clients from 0, in the sorted order of their ids.
 
     Args:
         ids: a number or a string for each sample.
+        known: clients that keep their numbers; others follow them.
+
+    Returns:
+        The number of each sample's client, and the id of each client.
+
+    Example:
+        >>> numbered(["bob", "ada", "bob"])
+        (array([1, 0, 1]), ['ada', 'bob'])
+    """
+    new = sorted(
+        {*ids}.difference(known),
+        key=lambda x: (isinstance(x, str), isinstance(x, bytes), x),
+    )
+    names = [*known, *new]
+    numbers = {x: number for number, x in enumerate(names)}
+    return np.array([numbers[x] for x in ids], np.int64), names
+
+
+def checked(ids: Any, samples: int, where: str) -> list[Name]:
+    """Return a user's id for each sample as one of Python's numbers or strings.
+
+    Args:
+        ids: an array or a list.
         samples: the number of samples.
         where: begins an error message.
 
     Raises:
         ValueError: if a sample has no id.
-
-    Example:
-        >>> numbered(["bob", "ada", "bob"], 3, "clients").tolist()
-        [1, 0, 1]
     """
     # NumPy would round a list of 64-bit hashes, and turn a NaN among names into text.
     ids = np.asarray(ids, None if hasattr(ids, "dtype") else object)
@@ -60,6 +107,4 @@ def numbered(ids: Any, samples: int, where: str) -> np.ndarray:
                 f"{where} must be numbers or strings, but sample {sample} has {x!r}. "
                 "Give it a client, or remove it."
             )
-    known = sorted({*ids}, key=lambda x: (isinstance(x, str), isinstance(x, bytes), x))
-    numbers = {x: number for number, x in enumerate(known)}
-    return np.array([numbers[x] for x in ids], np.int64)
+    return [x.item() if isinstance(x, np.generic) else x for x in ids]

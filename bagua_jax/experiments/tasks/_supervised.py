@@ -1,6 +1,7 @@
 """Tasks that predict targets from inputs: their loss, metrics and test split."""
 
-from collections.abc import Callable
+import dataclasses
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -10,6 +11,7 @@ import optax
 
 from bagua_jax._internal import precision
 from bagua_jax.experiments.tasks import _chunks, _owners
+from bagua_jax.experiments.tasks._scores import Scores
 from bagua_jax.experiments.tasks.data import Data, generator, stratified_split
 
 Loss = Callable[[Any, Any], jax.Array]
@@ -17,6 +19,9 @@ Loss = Callable[[Any, Any], jax.Array]
 PADDING = -100
 """The label that the default loss leaves out, as in PyTorch and Hugging Face."""
 _QUANTILES = 10  # groups of continuous targets, for `sharding: label`
+# The most classes that get further metrics, by the axes of the labels: one label for
+# a sample, or one for each token. An alphabet has more.
+_MAX_CLASSES = {1: 100, 2: 25}
 
 
 def are_classes(y: Any) -> bool:
@@ -51,42 +56,81 @@ def _default_losses(outputs: jax.Array, y: jax.Array) -> Any:
     return (outputs.reshape(y.shape) - y) ** 2
 
 
-def evaluation(
-    predict: Callable[..., Any],
-    loss: Loss | None = None,
-    target: str = "y",
-    *,
-    is_padded: bool = False,
-) -> _chunks.Chunked:
-    """Make an ``evaluate``: the loss, after the accuracy if there are classes.
+@dataclasses.dataclass(frozen=True)
+class Evaluation(_chunks.Chunks):
+    """An ``evaluate`` that returns the loss, after the accuracy if there are classes.
 
-    Args:
+    Attributes:
         predict: ``(params, samples, *state) -> outputs``.
         loss: a user's loss. It need not be a mean, so it gets all outputs at once.
         target: the key of the targets in the samples.
         is_padded: whether there are negative classes, which do not count.
+        by_class: whether runs also record metrics such as F1, if there are few classes.
+        by_client: whether the test samples have clients.
+        is_binary: whether all targets are 0 or 1, so that one output ranks them.
     """
 
-    def scores(outputs, y):
-        found = {
-            "loss": (loss or _default_losses)(*precision.wide_floats((outputs, y)))
-        }
+    predict: Callable[..., Any]
+    loss: Loss | None = None
+    _: dataclasses.KW_ONLY
+    target: str = "y"
+    is_padded: bool = False
+    by_class: bool = False
+    by_client: bool = False
+    is_binary: bool = False
+
+    def __call__(self, params: Any, test: Any, *args: Any, **kwargs: Any) -> Any:
+        """Return the means; further arguments are passed to ``predict``."""
+        plain = dataclasses.replace(self, by_class=False, by_client=False)
+        return plain.with_scores(params, test, *args, **kwargs)[0]
+
+    def with_scores(
+        self, params: Any, test: Any, *args: Any, **kwargs: Any
+    ) -> tuple[dict[str, jax.Array], Scores]:
+        """Return the means, and from the same pass what further metrics need."""
+
+        def compute(samples):
+            outputs = self.predict(params, samples, *args, **kwargs)
+            return outputs if self.loss else self._score(outputs, samples[self.target])
+
+        y = test[self.target]
+        results = self.results(compute, test)
+        values, scores = self._score(results, y) if self.loss else results
+        counted = y >= 0 if self.is_padded else None
+        masks = {"accuracy": counted, "loss": None if self.loss else counted}
+        means = {x: jnp.mean(values[x], where=masks[x]) for x in sorted(values)}
+        if jax.tree.leaves(scores):
+            scores = scores._replace(labels=y)
+        name = min(values)
+        samples = len(jax.tree.leaves(test)[0])
+        if self.by_client and jnp.shape(values[name])[:1] == (samples,):
+            scores = scores._replace(sums={name: _sums(values[name], masks[name])})
+        return means, scores
+
+    def _score(self, outputs: Any, y: Any) -> tuple[dict[str, jax.Array], Scores]:
+        criterion = self.loss or _default_losses
+        values = {"loss": criterion(*precision.wide_floats((outputs, y)))}
         shape: Any = getattr(outputs, "shape", ())
+        scores = Scores()
         if are_classes(y) and shape[:-1] == y.shape and shape[-1] > 1:
-            found["accuracy"] = (jnp.argmax(outputs, -1) == y).astype(jnp.float32)
-        return found
+            predicted = jnp.argmax(outputs, -1)
+            values["accuracy"] = (predicted == y).astype(jnp.float32)
+            if self.by_class and shape[-1] <= _MAX_CLASSES.get(y.ndim, 0):
+                scores = Scores(predicted=predicted)
+                if shape[-1] == 2:
+                    logits = precision.wide_floats(outputs)
+                    scores = scores._replace(margins=logits[..., 1] - logits[..., 0])
+        elif self.by_class and self.is_binary and shape in ((len(y),), (len(y), 1)):
+            # It may be a logit or a probability, so its threshold is not known.
+            scores = Scores(margins=precision.wide_floats(outputs).reshape(y.shape))
+        return values, scores
 
-    def per_sample(params, samples, *args, **kwargs):
-        outputs = predict(params, samples, *args, **kwargs)
-        return outputs if loss else scores(outputs, samples[target])
 
-    def summarize(results, test):
-        found = scores(results, test[target]) if loss else results
-        counted = test[target] >= 0 if is_padded else None
-        masks = {"accuracy": counted, "loss": None if loss else counted}
-        return {x: jnp.mean(found[x], where=masks[x]) for x in sorted(found)}
-
-    return _chunks.Chunked(per_sample, summarize)
+def _sums(values: jax.Array, mask: jax.Array | None) -> tuple[jax.Array, jax.Array]:
+    """Return the sum of each sample's values that count, and their number."""
+    mask = jnp.ones(values.shape, bool) if mask is None else mask
+    axes = tuple(range(1, values.ndim))
+    return values.sum(axes, where=mask), mask.sum(axes)
 
 
 def groups(y: Any) -> np.ndarray:
@@ -101,11 +145,17 @@ def groups(y: Any) -> np.ndarray:
 
 
 def split(
-    x: Any, y: Any, test_share: float, seed: int, owners: np.ndarray | None = None
+    x: Any,
+    y: Any,
+    test_share: float,
+    seed: int,
+    owners: np.ndarray | None = None,
+    names: Sequence[_owners.Name] = (),
 ) -> Data:
     """Split samples so that training and test set have equal shares of each group.
 
     With ``owners``, the client of each sample, every client keeps a training sample.
+    ``names`` are the ids of these clients.
 
     Raises:
         ValueError: if one of the sets is empty.
@@ -126,11 +176,14 @@ def split(
         if not len(test):
             raise ValueError(
                 f"no test sample is left if each of the {owners.max() + 1:,} clients "
-                "keeps one for training. Pass test=(x, y)"
+                "keeps one for training. Give a test set of its own with test="
             )
 
     def part(rows: np.ndarray) -> dict[str, Any]:
         return jax.tree.map(lambda array: array[rows], {"x": x, "y": y})
 
     data = Data(part(train), labels[train], part(test))
-    return data if owners is None else _owners.with_owners(data, owners[train])
+    if owners is None:
+        return data
+    clients = _owners.Clients([*names], owners[test])
+    return _owners.with_owners(data, owners[train], clients)

@@ -4,35 +4,34 @@ import dataclasses
 import inspect
 import json
 import re
-import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import jax
 import numpy as np
 
-from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments._config.strict_yaml import read_yaml
-from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
-from bagua_jax.experiments.tasks import _libsvm_file, _networks, _supervised
+from bagua_jax.experiments.config.messages import ConfigError, quote
+from bagua_jax.experiments.tasks import (
+    _libsvm_file,
+    _networks,
+    _supervised,
+    _table_columns,
+)
 from bagua_jax.experiments.tasks._memory import memory_bytes
+from bagua_jax.experiments.tasks._table_columns import Column
 from bagua_jax.experiments.tasks._table_features import Feature, Samples, standardized
 from bagua_jax.experiments.tasks.base import Task, normal_init
 
-_MIN_ROWS = 5
 _FEW_ROWS = 0.25  # if a column lacks a larger share, leave the column out instead
 _MAX_CATEGORIES = 1_000
 _BYTES_PER_VALUE = 10  # a float32, and the copies of checks and evaluations
 _MAX_CERTAIN_CLASSES = 30  # more distinct integers may be classes or a quantity
 _MIN_NUMBERED_ROWS = 10  # fewer integers may be consecutive by chance
 _ID = re.compile(r"(?i:(^|[^a-z])(id|idx|index|nr|row))$|[a-z]I[Dd]$|^#$")
-_MISSING = re.compile(
-    r"|[-?\u2013\u2014]|na|n/a|nan|null|#[a-z/0]+[!?]?", re.IGNORECASE
-)
-_NUMBER = re.compile(r"[-+]?[.,]?\d[\d.,'\u2019\s]*([eE][-+]?\d+)?")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -77,14 +76,18 @@ def table(
     layers: int = 1,
     missing: Literal["refuse", "drop"] = "refuse",
     keep: str | tuple[str, ...] = (),
+    clients: str | int = "",
+    test: str = "",
 ) -> Task:
     """Predict one column of your CSV or TSV file from the others, with a perceptron.
 
     ``task: flowers.csv`` is short for ``task: table(path=flowers.csv)``. Each row is a
     sample. Columns of numbers are standardized, and columns of text become one feature
     per category. A column that numbers the rows is left out, because it can give the
-    label away. The run's seed sets 20 % of the rows aside for the evaluation. The loss
-    of a regression is the squared error divided by the variance of the labels.
+    label away. Without a test file, the run's seed sets 20 % of the rows aside for the
+    evaluation. The loss of a regression is the squared error divided by the variance of
+    the labels. For up to 100 classes a run also records ``balanced_accuracy`` and the
+    macro ``f1``, and ``auc`` for two.
 
     Args:
         path: the file.
@@ -97,6 +100,11 @@ def table(
         missing: what happens to rows that lack a number or the label. In a column of
             text, an empty cell is a category.
         keep: columns that are features although they number the rows, such as [year].
+        clients: the column that names each row's client, for ``sharding: natural``. It
+            is no feature. A run then records ``accuracy_client_min`` and ``_p10``; for
+            a regression, ``loss_client_max`` and ``_p90``.
+        test: a file with the same columns, in any order, that is only evaluated. It
+            gets the categories and the scaling of ``path``.
 
     Raises:
         ConfigError: if the file cannot be read; the message names line and column.
@@ -112,10 +120,20 @@ def table(
         )
     try:
         samples = read_samples(
-            path, label, ignore, predict, missing, keep, hidden=hidden, layers=layers
+            path,
+            label,
+            ignore,
+            predict,
+            missing,
+            keep,
+            clients,
+            test,
+            hidden=hidden,
+            layers=layers,
         )
     except OSError as error:
-        raise ConfigError(f"task: {path} cannot be read: {error.strerror}.") from None
+        file = error.filename or path
+        raise ConfigError(f"task: {file} cannot be read: {error.strerror}.") from None
     except ValueError as error:
         raise ConfigError(f"task: {error}") from None
     sizes = [len(samples.features), *[hidden] * layers, len(samples.classes) or 1]
@@ -146,7 +164,11 @@ def table(
     def loss(params, batch):
         return _supervised.default_loss(outputs(params, batch["x"]), batch["y"])
 
-    evaluate = _supervised.evaluation(lambda params, test: outputs(params, test["x"]))
+    evaluate = _supervised.Evaluation(
+        lambda params, rows: outputs(params, rows["x"]),
+        by_class=True,
+        by_client=len(samples.owners) == len(samples.y),
+    )
 
     def data(seed, workers):
         del workers
@@ -155,16 +177,9 @@ def table(
     kind = f"{len(samples.classes)} classes" if samples.classes else "regression"
     title = (
         f"{Path(path).name}: {samples.label} ({kind}) from {sizes[0]:,} features of "
-        f"{len(samples.y):,} rows"
+        f"{len(samples.y) - samples.tested:,} rows"
     )
     return Task("; ".join([title, *samples.remarks]), init, loss, data, evaluate)
-
-
-class _Column(NamedTuple):
-    name: str
-    cells: list[str]
-    is_text: bool
-    spellings: Mapping[str, str]  # how the file writes the normalized cells
 
 
 def read_samples(
@@ -174,6 +189,8 @@ def read_samples(
     predict: str = "auto",
     missing: str = "refuse",
     keep: str | tuple[str, ...] = (),
+    clients: str | int = "",
+    test: str = "",
     **sizes: int,
 ) -> Samples:
     """Read a table with one sample per row; the arguments are those of :func:`table`.
@@ -183,33 +200,32 @@ def read_samples(
         OSError: if the file cannot be read.
     """
     given = {"path": path, "label": label, "ignore": ignore, "predict": predict}
-    call = _Call({**given, **sizes, "missing": missing, "keep": keep})
-    columns, lines = _read_columns(path)
+    later = {"missing": missing, "keep": keep, "clients": clients, "test": test}
+    call = _Call({**given, **sizes, **later})
+    columns, lines = _table_columns.read(path)
     names = [column.name for column in columns]
-    target = _find_column(label, names, "label") if label != "" else len(names) - 1
-    left_out = {
-        target,
-        *(_find_column(x, names, "ignore") for x in call.columns("ignore")),
-    }
-    kept = {names[_find_column(x, names, "keep")] for x in call.columns("keep")}
-    used = [column for i, column in enumerate(columns) if i not in left_out]
-    if not used:
+
+    def find(name: str | int, argument: str) -> int:
+        return _table_columns.find(name, names, argument)
+
+    of_clients = [find(clients, "clients")] if clients != "" else []
+    others = [i for i in range(len(names)) if i not in of_clients]
+    target = find(label, "label") if label != "" else max(others, default=0)
+    if target in of_clients:
+        raise ValueError(
+            f"{path}: {quote(names[target])} cannot be both the label and the clients. "
+            f"Name the column to predict: {call.written(label='NAME')}."
+        )
+    left_out = {target, *(find(x, "ignore") for x in call.columns("ignore"))}
+    kept = {names[find(x, "keep")] for x in call.columns("keep")}
+    inputs = [i for i in others if i not in left_out]
+    if not inputs:
         raise ValueError(f"{path}: needs a column of features next to the labels.")
-    used.append(columns[target])
-    used, lines = _complete_rows(used, lines, missing, call)
-
-    def place(row: int, column: _Column) -> str:
-        return f"{path}, line {lines[row]}, column {quote(column.name)}"
-
-    numeric = [column for column in used if not column.is_text]
-    values = np.empty((len(lines), 0))
-    if numeric:  # read all at once: one column may settle the decimal sign of another
-        rows = [*zip(*(column.cells for column in numeric), strict=True)]
-        values, _ = tabular.numbers(rows, lambda i, j: place(i, numeric[j]))
-    for i, j in np.argwhere(~np.isfinite(values))[:1].tolist():
-        raise ValueError(f"{place(i, numeric[j])}: {values[i, j]} is not finite.")
-    arrays = iter(values.T)
-    features: list[tuple[_Column, list[Feature]]] = []
+    used = [columns[i] for i in (*inputs, target)]
+    owners = [columns[i]._replace(is_text=True) for i in of_clients]
+    used, owners, lines = _complete_rows(used, owners, lines, path, call)
+    arrays = iter(_table_columns.numbers(used, lines, path))
+    features: list[tuple[Column, list[Feature]]] = []
     numbering: list[str] = []
     for column in used[:-1]:
         if column.is_text:
@@ -228,12 +244,166 @@ def read_samples(
     _require_memory(features, call)
     y, classes = _read_labels(used[-1], next(arrays, None), predict, call)
     remarks = [f"{name} numbers the rows, and is left out" for name in numbering]
-    remarks += filter(None, (_merged(column) for column in used if column.is_text))
+    remarks += filter(
+        None, (_table_columns.merged(column) for column in used if column.is_text)
+    )
     flat = [feature for _, own in features for feature in own]
-    return Samples(flat, y, used[-1].name, classes, remarks)
+    samples = Samples(flat, y, used[-1].name, classes, remarks)
+    if owners:
+        ids = _table_columns.ids(owners)
+        remarks = [f"{owners[0].name} names {len({*ids}):,} clients", *remarks]
+        remarks += filter(None, map(_table_columns.merged, owners))
+        samples = dataclasses.replace(samples, owners=ids, remarks=remarks)
+    if not test:
+        return samples
+    used = [*(column for column, _ in features), used[-1]]
+    return _with_test_rows(samples, used, owners, names, call)
 
 
-def _require_memory(features: list[tuple[_Column, list[Feature]]], call: _Call) -> None:
+# --- the test file ---
+
+
+def _with_test_rows(
+    samples: Samples,
+    used: list[Column],
+    owners: list[Column],
+    names: list[str],
+    call: _Call,
+) -> Samples:
+    """Append the rows of the test file, encoded like those of the training file.
+
+    Args:
+        samples: of the training file.
+        used: its columns of features, and last that of the labels.
+        owners: its column of clients, if it has one.
+        names: of all its columns.
+        call: names the test file.
+    """
+    path = call.arguments["test"]
+    columns, lines = _table_columns.read(path)
+    found = [_counterpart(x, names, columns, call) for x in (*used, *owners)]
+    for column, other in zip(used, found, strict=False):
+        if other is None:
+            raise ValueError(
+                f"{path}: has no values in a column {quote(column.name)}, which "
+                f"{call.path} has. Its columns are "
+                f"{quote(', '.join(x.name for x in columns))}. Give both files the "
+                "same header."
+            )
+    tested = [*filter(None, found)]
+    tested, of_clients, lines = _complete_rows(
+        tested[: len(used)], tested[len(used) :], lines, path, call
+    )
+    arrays = iter(_table_columns.numbers(tested, lines, path))
+    remarks = [f"tested on {len(lines):,} rows of {Path(path).name}"]
+    features: list[Feature] = []
+    for column, other in zip(used[:-1], tested[:-1], strict=True):
+        first = len(features)
+        if column.is_text:
+            indices, new = _known_categories(column, other)
+            remarks += [_of_new_categories(other, new, lines, call)] if new else []
+            count = 1 + samples.features[first].values.max()
+        else:
+            indices, count = next(arrays), 1
+        values = np.concatenate([samples.features[first].values, indices])
+        own = samples.features[first : first + count]
+        features += [dataclasses.replace(x, values=values) for x in own]
+    y = _test_labels(samples, used[-1], tested[-1], next(arrays, None), lines, call)
+    ids = _table_columns.ids([*owners, *of_clients])
+    if owners and not of_clients:
+        remarks.append(f"it lacks {owners[0].name}, so there are no results by client")
+    elif new := {*ids} - {*samples.owners}:
+        remarks.append(f"only it has the clients {quote(sorted(new, key=str))}")
+    return dataclasses.replace(
+        samples,
+        features=features,
+        y=np.concatenate([samples.y, y]),
+        remarks=[*samples.remarks, *remarks],
+        owners=ids,
+        tested=len(y),
+    )
+
+
+def _counterpart(
+    column: Column, names: list[str], others: list[Column], call: _Call
+) -> Column | None:
+    """Find a column of the training file among those of the test file."""
+    other_names = [x.name for x in others]
+    if all(map(str.isdecimal, names)) and {*other_names} != {*names}:
+        raise ValueError(
+            f"{call.arguments['test']}: its {len(others)} columns cannot be matched "
+            f"with the {len(names)} of {call.path}, which have no names. Give both "
+            "files a header."
+        )
+    for own in names, other_names:
+        if own.count(column.name) > 1:
+            file = call.path if own is names else call.arguments["test"]
+            raise ValueError(
+                f"{file}: several columns have the name {quote(column.name)}, so the "
+                "two files cannot be matched. Rename one."
+            )
+    name = _table_columns.category(column.name)
+    alike = [x for x in others if _table_columns.category(x.name) == name]
+    found = [x for x in alike if x.name == column.name] or alike
+    return found[0]._replace(is_text=column.is_text) if found else None
+
+
+def _known_categories(column: Column, other: Column) -> tuple[np.ndarray, list[int]]:
+    """Number ``other`` by the categories of ``column``; list the rows that fit none."""
+    known = sorted({*map(_table_columns.category, {*column.cells})})
+    index = {category: i for i, category in enumerate(known)}
+    of_cell = {x: index.get(_table_columns.category(x), -1) for x in {*other.cells}}
+    indices = np.array([of_cell[cell] for cell in other.cells], np.int32)
+    return indices, np.flatnonzero(indices < 0).tolist()
+
+
+def _of_new_categories(
+    column: Column, rows: list[int], lines: list[int], call: _Call
+) -> str:
+    """Say that some test rows have none of the categories; refuse it for most rows."""
+    cell = quote(column.cells[rows[0]])
+    if 2 * len(rows) > len(lines):
+        raise ValueError(
+            f"{call.arguments['test']}, line {lines[rows[0]]}, column "
+            f"{quote(column.name)}: {len(rows):,} of {len(lines):,} rows have a "
+            f"category that {call.path} lacks, such as {cell}. Spell them alike in "
+            "both files, or leave the column out: "
+            f"{call.written(ignore=[*call.columns('ignore'), column.name])}."
+        )
+    return f"{len(rows):,} of them have a new {column.name}, such as {cell}"
+
+
+def _test_labels(
+    samples: Samples,
+    column: Column,
+    other: Column,
+    values: np.ndarray | None,
+    lines: list[int],
+    call: _Call,
+) -> np.ndarray:
+    """Return the test file's labels, with the classes of the training file."""
+    if values is None:
+        y, new = _known_categories(column, other)
+    elif not samples.classes:
+        return values
+    else:
+        index = {name: i for i, name in enumerate(samples.classes)}
+        y = np.array([index.get(_class_name(x), -1) for x in values], np.int32)
+        new = np.flatnonzero(y < 0).tolist()
+    if new:
+        raise ValueError(
+            f"{call.arguments['test']}, line {lines[new[0]]}, column "
+            f"{quote(other.name)}: {quote(other.cells[new[0]])} is no class of "
+            f"{call.path}, which has {quote(', '.join(samples.classes))}. Spell the "
+            "labels alike in both files, or remove such rows."
+        )
+    return y
+
+
+# --- both files ---
+
+
+def _require_memory(features: list[tuple[Column, list[Feature]]], call: _Call) -> None:
     columns = [column for column, _ in features]
     counts = [len(own) for _, own in features]
     rows = len(columns[0].cells)
@@ -249,27 +419,36 @@ def _require_memory(features: list[tuple[_Column, list[Feature]]], call: _Call) 
 
 
 def _complete_rows(
-    columns: list[_Column], lines: list[int], missing: str, call: _Call
-) -> tuple[list[_Column], list[int]]:
+    columns: list[Column],
+    owners: list[Column],
+    lines: list[int],
+    path: str,
+    call: _Call,
+) -> tuple[list[Column], list[Column], list[int]]:
     """Drop or refuse the rows that lack a value; the last column holds the labels."""
-    path = call.path
-    if missing not in ("refuse", "drop"):
-        raise ValueError(f"missing must be refuse or drop; got {quote(missing)}.")
-    gaps = [
-        (column, [k for k, cell in enumerate(column.cells) if _MISSING.fullmatch(cell)])
+    missing = call.arguments["missing"]
+    is_missing = _table_columns.MISSING.fullmatch
+    required = [
+        column
         for column in columns
         # In other columns, "?" or "-" is a category.
         if not column.is_text or (column is columns[-1] and "+" not in column.cells)
     ]
+    if missing not in ("refuse", "drop"):
+        raise ValueError(f"missing must be refuse or drop; got {quote(missing)}.")
+    gaps = [
+        (column, [k for k, cell in enumerate(column.cells) if is_missing(cell)])
+        for column in (*required, *owners)
+    ]
     if not (lacking := {row for _, rows in gaps for row in rows}):
-        return columns, lines
+        return columns, owners, lines
     kept = [row for row in range(len(lines)) if row not in lacking]
     count = f"{len(lacking):,} of {len(lines):,} rows lack a value"
     worst, most = max(gaps, key=lambda gap: len(gap[1]))
     hint = ""
-    if worst is not columns[-1] and len(most) > _FEW_ROWS * len(lines):
+    if worst in columns[:-1] and len(most) > _FEW_ROWS * len(lines):
         hint = f" {quote(worst.name)} lacks {len(most):,}. {_leave_out(worst, call)}"
-    if len(kept) < _MIN_ROWS and missing == "drop":
+    if len(kept) < _table_columns.MIN_ROWS and missing == "drop":
         raise ValueError(f"{path}: {count}, and too few remain.{hint}")
     if missing == "refuse":
         column, (row, *_) = next(gap for gap in gaps if gap[1])
@@ -280,124 +459,19 @@ def _complete_rows(
         )
     if hint:
         warn(f"{path}: {count}, and are dropped.{hint}")
-    columns = [x._replace(cells=[x.cells[row] for row in kept]) for x in columns]
-    return columns, [lines[row] for row in kept]
+
+    def complete(column: Column) -> Column:
+        return column._replace(cells=[column.cells[row] for row in kept])
+
+    lines = [lines[row] for row in kept]
+    return [*map(complete, columns)], [*map(complete, owners)], lines
 
 
-def _read_columns(path: str) -> tuple[list[_Column], list[int]]:
-    """Return the columns of a file without an index column, and each row's line."""
-    text = tabular.read_text(path)
-    rows = tabular.read_rows(_normalized(text), path)
-    spellings = _spellings(text, path)
-    cells, lines = rows.cells, rows.lines
-    if len(cells) < _MIN_ROWS:
-        raise ValueError(f"{path}: needs at least {_MIN_ROWS} rows; got {len(cells)}.")
-    columns = [*map(list, zip(*cells, strict=True))]
-    is_text = [_is_text(column[1:]) for column in columns]
-    if _has_header(columns, is_text):
-        names, lines = cells[0], lines[1:]
-        columns = [column[1:] for column in columns]
-        if not names[-1] and names[0] and all(columns[-1]):
-            names = ["", *names[:-1]]  # R leaves out the name of its row names
-        elif not names[-1]:
-            line = next(at for at, x in zip(lines, columns[-1], strict=True) if x)
-            raise ValueError(f"{path}, line {line}: has more cells than the header.")
-    else:  # np.savetxt writes the header as a comment
-        found = re.split(r"\s*[,;\t]\s*|\s+", rows.title.rpartition("\n")[2].strip())
-        names = found if len(found) == len(columns) else []
-        names = names or [str(i + 1) for i in range(len(columns))]
-    kept = [
-        _Column(spellings.get(name, name) or str(i + 1), column, is_text[i], spellings)
-        for i, (name, column) in enumerate(zip(names, columns, strict=True))
-        if any(column) and not _is_index(name, column)
-    ]
-    return kept, lines
-
-
-def _normalized(text: str) -> str:
-    """Replace wide digits, typographic signs and the like by their plain forms."""
-    return unicodedata.normalize("NFKC", text).replace("\u2212", "-")
-
-
-def _spellings(text: str, path: str) -> dict[str, str]:
-    """Return the cells as the file first writes them, by their normalized text."""
-    if _normalized(text) == text:
-        return {}
-    try:
-        rows = tabular.read_rows(text, path).cells
-    except ValueError:  # its separators are plain only after the normalization
-        return {}
-    return {_normalized(cell): cell for row in reversed(rows) for cell in row}
-
-
-def _is_text(cells: list[str]) -> bool:
-    """Return whether most cells with a value are not numbers."""
-    given = [cell for cell in cells[:1000] if not _MISSING.fullmatch(cell)]
-    return 2 * sum(not _NUMBER.fullmatch(cell) for cell in given) > len(given)
-
-
-def _has_header(columns: list[list[str]], is_text: list[bool]) -> bool:
-    """Return whether the first row names the columns."""
-    top = [column[0] for column in columns]
-    count = [str(i) for i in range(len(top))]
-    if top in (count, ["", *count[:-1]]):  # pandas numbers columns without names
-        return True
-    numeric = [cell for cell, text in zip(top, is_text, strict=True) if not text]
-    if not numeric:
-        return not any(column[0] in column[1:] for column in columns)
-    return any(
-        not _NUMBER.fullmatch(cell) and not _MISSING.fullmatch(cell) for cell in numeric
-    )
-
-
-def _is_index(name: str, cells: list[str]) -> bool:
-    """Return whether a column holds the row names that pandas and R write."""
-    return name in ("", "Unnamed: 0") and len({*cells}) == len(cells)
-
-
-def _find_column(name: str | int, names: list[str], argument: str) -> int:
-    plain = [*map(_normalized, names)]
-    folded = [each.casefold() for each in plain]
-    text = _normalized(str(name))
-    for known, wanted in ((plain, text), (folded, text.casefold())):
-        if known.count(wanted) > 1:
-            raise ValueError(
-                f"{argument}: several columns have the name {quote(name)}. Give the "
-                "number of the column instead."
-            )
-        if wanted in known:
-            return known.index(wanted)
-    if isinstance(name, int) and 1 <= name <= len(names):
-        return name - 1
-    raise unknown(argument, name, names, "column")
-
-
-def _category(cell: str) -> tuple[str, str]:
-    """Return what the spellings of a category have in common.
-
-    Words are equal whatever their case or final period. A single letter keeps its case,
-    also if it is repeated, as in the genotypes AA and Aa.
-
-    >>> _category("Yes.") == _category("yes"), _category("a") == _category("A")
-    (True, False)
-    """
-    text = " ".join(cell.split()).rstrip(".")
-    folded = text.casefold()
-    return folded, text if len({*filter(str.isalpha, folded)}) == 1 else ""
-
-
-def _merged(column: _Column) -> str:
-    """Name the first spelling of a column that is read as another one, if any."""
-    first: dict[tuple[str, str], str] = {}
-    for cell in dict.fromkeys(column.cells):
-        if (other := first.setdefault(_category(cell), cell)) != cell:
-            return f"{quote(cell)} counts as {quote(other)}"
-    return ""
-
-
-def _categories(column: _Column, path: str, cure: str) -> tuple[np.ndarray, list[str]]:
+def _categories(column: Column, path: str, cure: str) -> tuple[np.ndarray, list[str]]:
     """Number the categories of a column, and name each by its first spelling."""
-    of_cell = {cell: _category(cell) for cell in dict.fromkeys(column.cells)}
+    of_cell = {
+        cell: _table_columns.category(cell) for cell in dict.fromkeys(column.cells)
+    }
     first = {category: cell for cell, category in reversed(of_cell.items())}
     rows = len(column.cells)
     if len(first) > min(_MAX_CATEGORIES, max(2, rows // 2)):
@@ -411,12 +485,12 @@ def _categories(column: _Column, path: str, cure: str) -> tuple[np.ndarray, list
     return indices, [column.spellings.get(first[x], first[x]) for x in index]
 
 
-def _one_hot(column: _Column, call: _Call) -> list[Feature]:
+def _one_hot(column: Column, call: _Call) -> list[Feature]:
     indices, names = _categories(column, call.path, _leave_out(column, call))
     return [Feature(f"{column.name}={x}", indices, i) for i, x in enumerate(names)]
 
 
-def _numbers_rows(column: _Column, values: np.ndarray, call: _Call) -> bool:
+def _numbers_rows(column: Column, values: np.ndarray, call: _Call) -> bool:
     """Return whether a column holds the numbers of the rows, in any order, with gaps.
 
     Raises:
@@ -445,13 +519,13 @@ def _numbers_rows(column: _Column, values: np.ndarray, call: _Call) -> bool:
     return False
 
 
-def _leave_out(column: _Column, call: _Call) -> str:
+def _leave_out(column: Column, call: _Call) -> str:
     ignore = [*call.columns("ignore"), column.name]
     return f"Leave the column out: {call.written(ignore=ignore)}."
 
 
 def _read_labels(
-    column: _Column, values: np.ndarray | None, predict: str, call: _Call
+    column: Column, values: np.ndarray | None, predict: str, call: _Call
 ) -> tuple[np.ndarray, list[str]]:
     """Return classes from 0 and their names; or numbers, and no names."""
     where = f"{call.path}, column {quote(column.name)}"
@@ -473,7 +547,11 @@ def _read_labels(
         is_quantity = predict == "numbers" or (predict == "auto" and not is_whole)
         if is_quantity and len(distinct) > 1:
             return values, []
-        classes = [f"{value:.15g}" for value in distinct]
+        classes = [*map(_class_name, distinct)]
     if len(classes) < 2:
         raise ValueError(f"{where}: all rows have the label {classes[0]}. {choose}")
     return y.astype(np.int32), classes
+
+
+def _class_name(value: float) -> str:
+    return f"{value + 0:.15g}"  # -0.0 is 0

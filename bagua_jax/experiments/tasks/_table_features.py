@@ -1,11 +1,12 @@
 """Turn the columns of a table into standardized features, a few at a time."""
 
 import dataclasses
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
-from bagua_jax.experiments.tasks import _supervised
+from bagua_jax.experiments.tasks import _owners, _supervised
 from bagua_jax.experiments.tasks.data import Data
 
 _BLOCK = 16  # features that exist in float64 at the same time
@@ -39,6 +40,9 @@ class Samples:
         label: name of the predicted column.
         classes: names of the classes; empty for a regression.
         remarks: what was left out or merged, for the task's title.
+        owners: the client of each row, if the table names it; or only of the rows of
+            the training file.
+        tested: the number of last rows, which are those of a test file.
     """
 
     features: list[Feature]
@@ -46,6 +50,8 @@ class Samples:
     label: str
     classes: list[str]
     remarks: list[str]
+    owners: Sequence[_owners.Name] = ()
+    tested: int = 0
 
     @property
     def x(self) -> np.ndarray:
@@ -53,7 +59,7 @@ class Samples:
         return _dense(self.features)
 
 
-class _Encoded(Data):
+class _Encoded(_owners._Owned):
     """Scaled data. The encoding is no field, so that ``_replace`` drops it."""
 
     encoding: Encoding | None = None
@@ -62,6 +68,8 @@ class _Encoded(Data):
 def with_encoding(data: Data, encoding: Encoding) -> Data:
     """Attach what a prediction must know about the inputs."""
     encoded = _Encoded(*data)
+    encoded.owners = _owners.owners_of(data)
+    encoded.clients = _owners.clients_of(data)
     encoded.encoding = encoding
     return encoded
 
@@ -73,8 +81,7 @@ def encoding_of(data: Data) -> Encoding | None:
 
 def standardized(samples: Samples, test_share: float, seed: int) -> Data:
     """Split the samples, and scale both parts by the moments of the training rows."""
-    numbers = np.arange(len(samples.y))
-    data = _Encoded(*_supervised.split(numbers, samples.y, test_share, seed))
+    data = _split(samples, test_share, seed)
     parts = data.train, data.test
     rows = [part["x"] for part in parts]
     count = len(samples.features)
@@ -87,20 +94,36 @@ def standardized(samples: Samples, test_share: float, seed: int) -> Data:
         mean[block], scale[block] = _moments(x[rows[0]])
         for part, chosen in zip(parts, rows, strict=True):
             part["x"][:, block] = (x[chosen] - mean[block]) / scale[block]
-    data.encoding = {
+    encoding = {
         "features": [feature.name for feature in samples.features],
         "mean": mean.tolist(),
         "scale": scale.tolist(),
         "label": samples.label,
     }
     if samples.classes:
-        data.encoding["classes"] = samples.classes
-        return data
+        return with_encoding(data, encoding | {"classes": samples.classes})
     mean, scale = _moments(data.train["y"])
     for part in parts:
         part["y"] = ((part["y"] - mean) / scale).astype(np.float32)
-    data.encoding |= {"label_mean": float(mean), "label_scale": float(scale)}
-    return data
+    encoding |= {"label_mean": float(mean), "label_scale": float(scale)}
+    return with_encoding(data, encoding)
+
+
+def _split(samples: Samples, test_share: float, seed: int) -> Data:
+    """Return data whose ``x`` are the numbers of the rows."""
+    rows = np.arange(len(samples.y))
+    end = len(rows) - samples.tested
+    owners, names = _owners.numbered(samples.owners[:end])
+    if not samples.tested:
+        owners = owners if names else None
+        return _supervised.split(rows, samples.y, test_share, seed, owners, names)
+    train, test = ({"x": x, "y": samples.y[x]} for x in np.split(rows, [end]))
+    data = Data(train, _supervised.groups(train["y"]), test)
+    if not names:
+        return data
+    of_test, names = _owners.numbered(samples.owners[end:], names)
+    clients = _owners.Clients(names, of_test, are_given=True) if of_test.size else None
+    return _owners.with_owners(data, owners, clients)
 
 
 def _dense(features: list[Feature]) -> np.ndarray:

@@ -49,7 +49,7 @@ def _image_task(title: str, network: _networks.Network, read) -> Task:
     def loss(params, batch):
         return _supervised.default_loss(logits(params, batch), batch["label"])
 
-    evaluate = _supervised.evaluation(logits, target="label")
+    evaluate = _supervised.Evaluation(logits, target="label")
     return Task(title, init, loss, data, evaluate)
 
 

@@ -15,6 +15,12 @@ from bagua_jax.experiments.runs.finished import Finished
 _SPELLED_OUT = {
     "accuracy": "test accuracy",
     "loss": "test loss",
+    "auc": "AUC",
+    "f1": "macro F1",
+    "accuracy client min": "worst client's accuracy",
+    "accuracy client p10": "clients' accuracy, 10th percentile",
+    "loss client max": "worst client's loss",
+    "loss client p90": "clients' loss, 90th percentile",
     "consensus distance sq": "consensus distance²",
 }
 

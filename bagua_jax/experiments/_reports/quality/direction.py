@@ -21,7 +21,10 @@ _LOWER = re.compile(
 )
 _NEGATED = re.compile(r"\b(neg|negative|minus)\b")
 _CHANGE = re.compile(r"\b(reduction|improvement|decrease|saved|std|stddev)\b")
-_OBVIOUS = "accuracy", "best_accuracy", "loss", "training_loss", "error", "perplexity"
+_OBVIOUS = (
+    *("accuracy", "best_accuracy", "balanced_accuracy", "f1", "auc"),
+    *("loss", "training_loss", "error", "perplexity"),
+)
 
 
 class _Stated(str):
@@ -91,7 +94,7 @@ def said(metric: str) -> str:
 
 def is_obvious(metric: str) -> bool:
     """Return whether the direction of a metric needs no mention."""
-    name = metric.removeprefix("eval/").partition("_worker_")[0]
+    name = re.split("_worker_|_client_", metric.removeprefix("eval/"))[0]
     return name in _OBVIOUS and not isinstance(metric, _Stated)
 
 

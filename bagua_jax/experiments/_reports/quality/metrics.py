@@ -201,15 +201,15 @@ def _of_task(runs: Sequence[Finished], name: str, others: Sequence[str]) -> str:
         if plain and (served := next(filter(_has_only_a_server_model, runs), None)):
             raise ConfigError(
                 f"--metric: {served.label} has no {name}, because its server has the "
-                f"only model. Use {plain[1]}. For results by client, evaluate "
-                "run.model() on run.clients() in Python."
+                f"only model. Use {plain[1]}. For results by client, give the task "
+                "`clients=`, or evaluate run.model() on run.clients() in Python."
             )
         lacking = [r for r in runs if f"eval/{name}" not in r.summary]
         if len(lacking) < len(runs):
             raise ConfigError(
                 f"--metric: {len(lacking)} of {len(runs)} runs did not record "
-                f"{name}, such as {lacking[0].folder}. Leave them out, or "
-                f"use one of {', '.join(common)}."
+                f"{name}, such as {lacking[0].folder}. Leave them out, train them "
+                f"again with --overwrite, or use one of {', '.join(common)}."
             )
         if "_worker_" in name and not runs[0].settings.get("eval_workers", True):
             raise ConfigError(

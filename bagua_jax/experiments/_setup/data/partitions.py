@@ -80,7 +80,7 @@ def _by_owner(data: Data, n: int) -> list[np.ndarray]:
     if (owners := owners_of(data)) is None:
         raise ConfigError(
             "sharding: natural needs the owner of each sample, and this task has none. "
-            "Pass clients= to from_model, or write sharding: module:function."
+            "Give clients= to table or from_model, or write sharding: module:function."
         )
     if len(parts := _grouped(owners)) != n:
         raise ConfigError(

@@ -14,7 +14,7 @@ from bagua_jax._internal.jaxprs import seeded
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup.data.feed import feed
 from bagua_jax.experiments._step import evaluation
-from bagua_jax.experiments._store import integrity
+from bagua_jax.experiments._store import client_results, integrity
 from bagua_jax.experiments._train.asynchronous.records import (
     ModelRecord,
     journal_names,
@@ -23,6 +23,8 @@ from bagua_jax.experiments._train.asynchronous.records import (
     read_events,
 )
 from bagua_jax.experiments.tasks import Task
+from bagua_jax.experiments.tasks._owners import clients_of
+from bagua_jax.experiments.tasks._scores import ByClient
 from bagua_jax.experiments.tasks.data import Data
 
 
@@ -33,7 +35,8 @@ def averaged(
 
     The average is evaluated at each record of the worker with the most records, and at
     the end. It uses the last model that each worker recorded up to the time of that
-    record, or the initial model if the worker had no record yet.
+    record, or the initial model if the worker had no record yet. The last results by
+    client are stored.
 
     Args:
         run: the run.
@@ -49,6 +52,7 @@ def averaged(
     initial = seeded.call(task.params_and_state, jax.random.key(run.seed))
     vector, unravel = ravel_pytree(initial)
     judge = evaluation.judge_of(run, task, feed(run, data).batch_size)
+    by_client = ByClient(clients_of(data))
     n = run.workers
     found = read_all_worker_files(run, folder, vector.size)
     begun = min(line["seconds"] for own in found for line in own.steps.records[:1])
@@ -67,9 +71,16 @@ def averaged(
             "steps/max": max(record.steps for record in newest),
             **({"train/loss": sum(losses) / len(losses)} if losses else {}),
             **evaluation.measure(
-                judge, params, data.test, state, stacked=True, each_worker=False
+                judge,
+                params,
+                data.test,
+                state,
+                stacked=True,
+                each_worker=False,
+                by_client=by_client,
             ),
         }
+    client_results.record(run.stored_in(folder, run.key), by_client)
 
 
 def last_models(run: Run, task: Task, folder: Path) -> tuple[Any, Any]:

@@ -7,11 +7,13 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal
 
 from bagua_jax.experiments._costs import totals
+from bagua_jax.experiments._reports.quality.percent import mean_text
 from bagua_jax.experiments._reports.results import ranking
 from bagua_jax.experiments._reports.results.pipeline import DIVERGED, UNKNOWN
 from bagua_jax.experiments._reports.settings.seeds import over_seeds, written
 from bagua_jax.experiments._reports.terminal import human_bytes
 from bagua_jax.experiments._reports.time_and_bytes import rounds, simulated, traffic
+from bagua_jax.experiments._store.folders import UNEQUAL_CLASSES
 from bagua_jax.experiments.runs.finished import Finished
 
 Place = Literal["run", "sweep", "page"]
@@ -75,7 +77,7 @@ class Column:
         if len(numbers) < len(values):
             return next(x for x in values if isinstance(x, str))
         mean, error = over_seeds(numbers)
-        text = self.text(mean) if self.text else written(mean, error)
+        text = self.text(mean) if self.text else mean_text(self.factor, mean, error)
         remark = next(filter(None, map(self.remark, runs)), "")
         return f"{text} ({remark})" if remark else text
 
@@ -90,7 +92,16 @@ def of(runs: Sequence[Finished], place: Place) -> list[Column]:
     lengths = {run.run and run.run.seconds for run in runs}
     is_timed = len(lengths) == 1 and all(lengths)
     shown = traffic.first_costs(runs)
+    are_unequal = any(run.summary.get(UNEQUAL_CLASSES) for run in runs)
     listed = [
+        Column(
+            "balanced accuracy",
+            _stored("eval/balanced_accuracy"),
+            "{:.1%}".format if place == "run" else None,
+            places=["run", "sweep"] if are_unequal else [],  # a page has all metrics
+            is_cost=False,
+            factor=100,
+        ),
         Column(
             LOSS,
             _stored("train/loss_last_10"),

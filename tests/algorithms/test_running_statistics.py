@@ -112,14 +112,14 @@ def test_linens_statistics_without_a_proof_are_refused_only_in_an_outer_model():
     local_step(diloco, lambda s: s["params"]).init(state, TARGETS)
 
 
-def test_average_warns_of_a_negative_variance():
-    def overshoot(x, state, plan):
-        mean = algorithms.weights.average(x, plan, "data")
-        return jax.tree.map(lambda x: 4 * x - 3, mean), state
-
-    step = local_step(
-        algorithms.weights.transform("own", lambda _: (), overshoot, "data")
-    )
-    state = step(model(nnx.BatchStat), TARGETS)
-    with pytest.warns(UserWarning, match="running variance .* is negative"):
-        step.average(state)
+def test_compressed_gossip_gives_a_dead_channel_no_negative_variance():
+    step = local_step(algorithms.low_precision_decentralized(axis_name="data"))
+    state = model(nnx.BatchStat)
+    for t in range(20):  # in the end, every other channel is dead
+        is_alive = (np.arange(SIZE) % 2 == 0) | (t < 10)
+        state = step(state, np.roll(TARGETS, t, 1) * is_alive)
+    mean = np.mean(jax.tree.leaves(state["each"])[0], 0)
+    assert mean.min() < 0
+    found = jax.tree.leaves(step.average(state))[0]
+    assert found.min() == 0
+    np.testing.assert_allclose(found, np.maximum(mean, 0), atol=1e-7)

@@ -300,8 +300,7 @@ class LocalStep:
                 params = map(placing.put, *map(layout.pick, (means, layout.inner)))
                 if not_finite.is_in(list(params)):
                     raise not_finite.refusal("a worker")
-        selection.warn_of_negative_variances(layout, means)
-        return found.ordinary.unflatten(means)
+        return found.ordinary.unflatten(selection.with_valid_variances(layout, means))
 
     @_with_transfers
     def replace(self, state: LocalState, change: Callable[[Any], Any]) -> LocalState:

@@ -3,8 +3,9 @@
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 
-from bagua_jax._internal import running_statistics, selecting, warning
+from bagua_jax._internal import running_statistics, selecting
 from bagua_jax.training._local.analysis import calling
 from bagua_jax.training._local.analysis.tracing import Ordinary
 from bagua_jax.training._local.arrays import objects, placing, trees
@@ -86,25 +87,23 @@ def _only_arrays(tree: Any) -> Any:
     )
 
 
-def warn_of_negative_variances(layout: Layout, means: list) -> None:
-    """Warn if the algorithm has made a variance of NNX's BatchNorm negative.
+def with_valid_variances(layout: Layout, means: list) -> list:
+    """Raise negative running variances of BatchNorm to 0, the nearest valid value.
 
-    That remains possible with compressed gossip, and with custom algorithms.
+    Compressed gossip adds noise to all that it exchanges. A dead channel's variance of
+    0 could become negative, and the model would predict NaN.
 
     Args:
         layout: the layout.
         means: the arrays of the workers' mean state.
     """
-    arrays = layout.pick(means)
-    flags = running_statistics.flags(layout.params.structure.unflatten(arrays))
-    if not any(flags):
-        return
-    names = layout.pick(layout.ordinary.form.names())
-    for name, x, is_statistic in zip(names, arrays, flags, strict=True):
-        if is_statistic and "['var']" in name and (placing.fetch(x) < 0).any():
-            warning.warn(
-                f"average: the running variance state{name} is negative, so the model "
-                "will predict NaN. This algorithm does not just average statistics. "
-                "Leave them out with params=nnx.Param; average still takes their mean."
-            )
-            return
+    names = layout.ordinary.form.names()
+    params = layout.params.structure.unflatten(layout.pick(means))
+    means = list(means)
+    flags = running_statistics.flags(params)
+    for k, is_typed in zip(layout.params.indices, flags, strict=True):
+        is_variance = "['var']" in names[k] and (is_typed or "batch_stats" in names[k])
+        if is_variance and (placing.fetch(means[k]) < 0).any():
+            with placing.context(None):
+                means[k] = jnp.where(means[k] < 0, 0, means[k])
+    return means

@@ -97,6 +97,8 @@ WRONG = {
     "accumulated": (chain(bagua_jax.accumulate(LOCAL, 2), SGD), LAST),
     "tracking, ema": (chain(TRACKING, optax.ema(0.9)), LAST),
     "adam, mean": (chain(ADAM, MEAN), BEFORE),
+    "guarded adam, mean": (chain(optax.apply_if_finite(ADAM, 2), MEAN), BEFORE),
+    "qadam, guarded adam": (chain(QADAM, optax.apply_if_finite(ADAM, 2)), TWO),
     "adam in parts, mean": (
         chain(optax.scale_by_adam(), optax.scale(-1), MEAN),
         BEFORE,

@@ -276,6 +276,8 @@ def _sign_rule(eqn: Any, signs: list[_Sign]) -> list[_Sign]:
     ]
     if kinds.is_copy(eqn):
         return signs
+    if name == "is_finite" or name in kinds.COMPARISONS:  # it may choose a branch
+        return [_Sign(False, False)]
     if name in ("neg", "sub"):
         signs[-1] = signs[-1]._replace(is_negative=not signs[-1].is_negative)
     sign = _join_signs(signs[1:] if name == "select_n" else signs)

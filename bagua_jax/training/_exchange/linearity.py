@@ -7,10 +7,13 @@ import numpy as np
 
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms, kinds
-from bagua_jax.training._exchange import sums
+from bagua_jax.training._exchange import dimensions, sums
 
 _Mark = bool | str
 """Whether a value depends on the source; if not linearly, the operation at fault."""
+
+_POWERS = "exp", "exp2", "pow"
+_ON_LOGITS = "exp", "logistic", "reduce_max", "tanh"  # no backward pass applies these
 
 
 def first_nonlinear(closed: Any, source: str, target: str) -> str | None:
@@ -48,14 +51,18 @@ def first_nonlinear(closed: Any, source: str, target: str) -> str | None:
 def has_factor(closed: Any, candidates: Sequence[int], count: int) -> bool:
     """Return whether the last outputs of a jaxpr are all multiples of one constant.
 
+    A power such as ``2**x`` stands for its exponent. A constant does not count if it
+    scales logits or divides an array, as a temperature does, or an undone loss scale.
+
     Args:
         closed: a closed jaxpr.
         candidates: the indices of the scalars among its constants to consider.
         count: the number of outputs to look at.
     """
     # A mark is the set of candidates that a value is *not* known to be a multiple of.
-    # Zeros are multiples of all.
-    everything = frozenset(candidates)
+    # Zeros are multiples of all. Every other mark also holds -1, which is no index.
+    everything = frozenset({-1, *candidates})
+    excluded = {-1}
 
     def join(marks):
         return frozenset().union(*marks)
@@ -72,7 +79,12 @@ def has_factor(closed: Any, candidates: Sequence[int], count: int) -> bool:
         if isinstance(form, forms.Known):
             return jaxprs.settle(form, marks, join, run)[1]
         name, mark = eqn.primitive.name, everything
-        if name in ("mul", *kinds.CONTRACTIONS):
+        is_array = any(map(dimensions.shape_of, eqn.invars))
+        if is_array and name in ("div", *_ON_LOGITS) and marks[-1]:
+            excluded.update(everything - marks[-1])
+        if name in _POWERS and not is_array:
+            mark = marks[-1] or everything
+        elif name in ("mul", *kinds.CONTRACTIONS):
             mark = marks[0] & marks[1]
         elif kinds.is_copy(eqn):
             return marks
@@ -87,4 +99,4 @@ def has_factor(closed: Any, candidates: Sequence[int], count: int) -> bool:
     jaxpr = closed.jaxpr
     consts = [everything - {i} for i in range(len(jaxpr.constvars))]
     outs = run(forms.Body(jaxpr), [everything] * len(jaxpr.invars), consts)
-    return join(outs[len(outs) - count :]) != everything
+    return bool(everything - join(outs[len(outs) - count :]) - excluded)

@@ -89,12 +89,27 @@ def test_memory_keeps_its_units_when_the_loss_scale_changes(scaled):
         jax.eval_shape(functools.partial(step, is_told=False), *start, 2.0)
 
 
-def test_the_weight_of_one_term_is_no_loss_scale():
+WITH_A_NUMBER = {
+    "weight of a term": lambda y, s: y.mean() + s * (y**2).mean(),
+    "scale of logits": lambda y, s: jax.nn.logsumexp(s * y, 1).mean(),
+    "distillation": lambda y, s: s * s * jax.nn.log_softmax(y / s).mean(),
+    "loss scale": lambda y, s: s * jax.nn.logsumexp(y, 1).mean(),
+    "logarithm of a loss scale": lambda y, s: 2**s * jax.nn.logsumexp(y, 1).mean(),
+}
+
+
+@pytest.mark.parametrize("name", WITH_A_NUMBER)
+def test_a_loss_scale_is_told_from_other_numbers(name):
     workers, exchange = Workers.simulate(2, "data"), ef21(topk(0.05), axis_name="data")
-    state = bagua_jax.exchange_state(exchange, workers, DENSE)
-    loss_fn = lambda p, x, beta: mse(p, x) + beta * mse(p, 2 * x)  # noqa: E731
+    w, x = draw(0, 16, 32), draw(1, 8, 16)
+    state = bagua_jax.exchange_state(exchange, workers, w)
+    loss_fn = lambda w, x, s: WITH_A_NUMBER[name](x @ w, s)  # noqa: E731
     take = bagua_jax.grad(loss_fn, workers, exchange=exchange, state=state)
-    assert jax.eval_shape(take, DENSE, X, 0.5)[1].keys() == state.keys()
+    if "loss scale" in name:
+        with pytest.raises(ValueError, match="Pass the scale as loss_scale="):
+            jax.eval_shape(take, w, x, 0.5)
+    else:
+        assert jax.eval_shape(take, w, x, 0.5)[1].keys() == state.keys()
 
 
 @pytest.mark.release_except("True")

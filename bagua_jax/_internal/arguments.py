@@ -57,32 +57,18 @@ def require_integer(
 
 
 def require_static(caller: str, name: str, value: Any) -> None:
-    """Raise if a value that determines the program is traced, or a schedule.
-
-    ``optax.inject_hyperparams`` traces all numbers except its ``static_args``. The
-    error lists all traced arguments of the caller, except the learning rate, so that
-    users can fix all of them at once.
-    """
+    """Raise if a value that determines the program is traced, or a schedule."""
     if inspect.isfunction(value):
         raise ValueError(
             f"{caller}: {name} shapes the program, so it must be a constant; got a "
             f"schedule. {_PHASES}"
         )
-    if not _is_traced(value):
-        return
-    names, frame = {name}, sys._getframe(1)
-    while frame is not None:
-        if frame.f_code.co_name == caller:
-            count = frame.f_code.co_argcount + frame.f_code.co_kwonlyargcount
-            given = {k: frame.f_locals.get(k) for k in frame.f_code.co_varnames[:count]}
-            names |= {k for k, x in given.items() if _is_traced(x)} - {"learning_rate"}
-        frame = frame.f_back
-    listed = ", ".join(map(repr, sorted(names)))
-    raise ValueError(
-        f"{caller}: {name} must be known when the program is built, but it is traced. "
-        f"With optax.inject_hyperparams use static_args=({listed},), but leave out "
-        "the arguments that you change during the run."
-    )
+    if _is_traced(value):
+        raise ValueError(
+            f"{caller}: {name} must be known when the program is built, but it is "
+            f"traced. With optax.inject_hyperparams, put {name!r} into static_args, "
+            "and every other argument that you do not change during the run."
+        )
 
 
 def _is_traced(value: Any) -> bool:

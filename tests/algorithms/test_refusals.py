@@ -1,5 +1,7 @@
 """Bad input gets an error that names the function, the rule, the value and the fix."""
 
+import inspect
+
 import jax
 import jax.numpy as jnp
 import optax
@@ -405,7 +407,7 @@ def test_more_workers_than_devices_are_refused():
 
 @pytest.mark.parametrize("factory", [alg.powersgd, alg.dgc, alg.delayed_gradients])
 def test_hyperparameters_are_injected_with_the_static_args_that_errors_name(factory):
-    """The error lists all arguments that must be static, and that list is enough."""
+    """The error names an argument that must be static, and its cure works."""
     x = jnp.ones((4, 8))
 
     def trace(**options):
@@ -417,5 +419,8 @@ def test_hyperparameters_are_injected_with_the_static_args_that_errors_name(fact
 
     with pytest.raises(ValueError, match="known when the program is built") as refused:
         trace()
-    listed = str(refused.value).partition("static_args=(")[2].partition(",)")[0]
-    assert trace(static_args=[name.strip("' ") for name in listed.split(",")]).shape
+    static = set(inspect.signature(factory).parameters) - {"learning_rate"}
+    assert any(
+        f"put {name!r} into static_args" in str(refused.value) for name in static
+    )
+    assert trace(static_args=static).shape

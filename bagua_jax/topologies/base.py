@@ -1,11 +1,12 @@
 """The interface of topologies: mixing steps, and properties of their weights."""
 
+import inspect
 import itertools
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from functools import lru_cache
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache, wraps
+from typing import Any, NamedTuple, ParamSpec
 
 import numpy as np
 
@@ -14,6 +15,8 @@ __all__ = ["MixingStep", "Send", "Topology"]
 # Limit on the messages per period. Building this many takes 1 s and 200 MB.
 MAX_MESSAGES = 2**20
 TOLERANCE = 1e-12  # for sums of weights in float64, and for exact averaging
+
+_P = ParamSpec("_P")
 
 
 class Send(NamedTuple):
@@ -66,11 +69,23 @@ class Topology(NamedTuple):
         name: as in ``topologies.REGISTRY``.
         n: number of workers.
         steps: the mixing steps of one period, used in turn.
+        arguments: the (name, value) pairs that its function got after ``n``, with which
+            a config can name it. ``==`` ignores them.
     """
 
     name: str
     n: int
     steps: tuple[MixingStep, ...]
+    arguments: tuple[tuple[str, Any], ...] = ()
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Topology) and self[:3] == other[:3]
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(self[:3])
 
     @property
     def period(self) -> int:
@@ -195,6 +210,19 @@ class Topology(NamedTuple):
             np.fill_diagonal(linked, False)
             degrees += [int(linked.sum(0).max()), int(linked.sum(1).max())]
         return max(degrees)
+
+
+def keeps_arguments(factory: Callable[_P, Topology]) -> Callable[_P, Topology]:
+    """Store the arguments of each call, except ``n``, in its result."""
+    signature = inspect.signature(factory)
+
+    @wraps(factory)
+    def make(*args: _P.args, **kwargs: _P.kwargs) -> Topology:
+        graph = factory(*args, **kwargs)
+        _, *given = signature.bind(*args, **kwargs).arguments.items()
+        return graph._replace(arguments=tuple(given))
+
+    return make
 
 
 def _deviation_matrices(topology: Topology) -> list[np.ndarray]:

@@ -7,9 +7,9 @@ from itertools import accumulate
 
 import numpy as np
 
-from bagua_jax.topologies._calls import remembered
 from bagua_jax.topologies.base import (
     Topology,
+    keeps_arguments,
     require_few,
     require_workers,
     weighted_step,
@@ -18,7 +18,7 @@ from bagua_jax.topologies.base import (
 __all__ = ["base_k"]
 
 
-@remembered
+@keeps_arguments
 def base_k(n: int, k: int = 1) -> Topology:
     r"""Mix with at most k workers per step, so that one period is the exact mean.
 

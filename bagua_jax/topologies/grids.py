@@ -4,13 +4,18 @@ import math
 
 import numpy as np
 
-from bagua_jax.topologies._calls import remembered
-from bagua_jax.topologies.base import MixingStep, Send, Topology, require_workers
+from bagua_jax.topologies.base import (
+    MixingStep,
+    Send,
+    Topology,
+    keeps_arguments,
+    require_workers,
+)
 
 __all__ = ["hypercube", "torus"]
 
 
-@remembered
+@keeps_arguments
 def torus(n: int, shape: tuple[int, int] | None = None) -> Topology:
     r"""Mix with four neighbours on a grid that wraps around.
 

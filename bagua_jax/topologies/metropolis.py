@@ -10,9 +10,9 @@ import numpy as np
 from bagua_jax._internal.arguments import require_share
 from bagua_jax._internal.text.tabular import natural
 from bagua_jax.topologies import _drawn
-from bagua_jax.topologies._calls import remembered
 from bagua_jax.topologies.base import (
     Topology,
+    keeps_arguments,
     reached,
     require_few,
     require_workers,
@@ -235,7 +235,7 @@ def binary_tree(n: int) -> Topology:
 
 
 @_drawn.unless_seeded
-@remembered
+@keeps_arguments
 def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Topology:
     r"""Mix over a random graph G(n, p), which has each edge with probability p.
 

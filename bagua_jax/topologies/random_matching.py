@@ -3,11 +3,11 @@
 import numpy as np
 
 from bagua_jax.topologies import _drawn
-from bagua_jax.topologies._calls import remembered
 from bagua_jax.topologies.base import (
     MixingStep,
     Send,
     Topology,
+    keeps_arguments,
     require_few,
     require_workers,
 )
@@ -16,7 +16,7 @@ __all__ = ["random_matching"]
 
 
 @_drawn.unless_seeded
-@remembered
+@keeps_arguments
 def random_matching(
     n: int, period: int = 8, seed: int = 0, *, pairs: int | None = None
 ) -> Topology:

@@ -1,12 +1,16 @@
 """Rings, undirected and directed."""
 
-from bagua_jax.topologies._calls import remembered
-from bagua_jax.topologies.base import Topology, circulant, require_workers
+from bagua_jax.topologies.base import (
+    Topology,
+    circulant,
+    keeps_arguments,
+    require_workers,
+)
 
 __all__ = ["directed_ring", "ring"]
 
 
-@remembered
+@keeps_arguments
 def ring(n: int, *, self_weight: float = 1 / 3) -> Topology:
     r"""Mix with the left and the right neighbour.
 

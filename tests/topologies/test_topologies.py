@@ -5,6 +5,7 @@ W is a mixing matrix, and J is the exact averaging matrix, whose entries are all
 
 import functools
 import math
+import pickle
 from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
@@ -1220,3 +1221,10 @@ def test_a_nearly_symmetric_graph_is_not_symmetric():
     )
     graph = topologies.from_matrix(tilted)
     assert graph.doubly_stochastic and not graph.symmetric
+
+
+def test_a_topology_keeps_its_arguments_and_equals_one_without_them():
+    given, default = topologies.torus(shape=(4, 6), n=24), topologies.torus(24)
+    assert pickle.loads(pickle.dumps(given)).arguments == (("shape", (4, 6)),)
+    assert default.arguments == ()
+    assert not given != default and len({given, default}) == 1

@@ -22,7 +22,7 @@ from bagua_jax.experiments._setup import catalog, own_fields
 from bagua_jax.experiments._store.folders import REPLACED
 from bagua_jax.experiments._store.integrity import CONFIG
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.topologies import Topology, _calls
+from bagua_jax.topologies import Topology
 
 
 def of(thing: object) -> str | None:
@@ -75,8 +75,8 @@ def _of_topology(graph: Topology) -> str | None:
     if graph.name not in topologies.REGISTRY:
         return None
     text = graph.name
-    if given := _calls.likely_arguments(graph):
-        plain = {name: np.asarray(x).tolist() for name, x in given.items()}
+    if graph.arguments:
+        plain = {name: np.asarray(x).tolist() for name, x in graph.arguments}
         text = with_arguments(text, plain)
     for candidate in dict.fromkeys([text, graph.name]):
         with contextlib.suppress(ConfigError):

@@ -170,7 +170,7 @@ users newest:
 	@.ci/as-users $@ $(SET)
 
 notebooks: $(DEV)
-	$(BIN)/python -m bagua_jax.experiments.studies
+	$(BIN)/python -m experiments.execute_notebooks
 
 tables: $(DEV)
 	$(BIN)/python -m experiments.algorithm_table

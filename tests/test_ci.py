@@ -172,14 +172,14 @@ def test_ci_pins_the_oldest_versions_that_pyproject_allows():
     with open(ROOT / "pyproject.toml", "rb") as file:
         project = tomllib.load(file)["project"]
     lists = [project["dependencies"], *project["optional-dependencies"].values()]
-    floor = re.compile(r"(flax|jax|optax|tyro)(?:\[.*\])?>=([\d.]+)")
+    floor = re.compile(r"(flax|jax|jupytext|nbclient|optax|tyro)(?:\[.*\])?>=([\d.]+)")
     found = [floor.match(each) for own in lists for each in own]
     floors = {"==".join(each.groups()) for each in found if each}
     floors |= {x.replace("jax", "jaxlib") for x in floors if x.startswith("jax=")}
     oldest = (ROOT / ".ci" / "oldest.txt").read_text().splitlines()[1:]
     assert oldest == sorted(floors)
     names = [x.partition("=")[0] for x in oldest]
-    assert names == ["flax", "jax", "jaxlib", "optax", "tyro"]
+    assert names == "flax jax jaxlib jupytext nbclient optax tyro".split()
 
 
 def test_find_python_skips_the_shim_of_an_inactive_version(tmp_path: Path):

@@ -1,7 +1,6 @@
 """Run every study in fast mode and check its claims; run one as a notebook, too."""
 
 import ast
-import importlib
 import os
 import re
 import sys
@@ -16,6 +15,8 @@ from nbclient import NotebookClient
 
 from bagua_jax.experiments import studies
 from bagua_jax.experiments.cli import main
+from bagua_jax.experiments.studies import _scripts
+from experiments import execute_notebooks
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "bagua_jax" / "experiments" / "studies" / "notebooks"
@@ -107,51 +108,68 @@ def test_study_opens_as_a_notebook(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 # --- the command ----------------------------------------------------------------------
 
 
-ENDS = """
-import os, signal
+SCRIPT = """\
+# %% [markdown]
+# # A study
 
-def killed(name, pipe):
-    os.kill(os.getpid(), signal.SIGKILL)  # as a system does that is out of memory
+# %%
+{code}
 
-def broken(name, pipe):
-    assert not name
-
-def fine(name, pipe):
-    pipe.send(("table of " + name, 1.0, 2.0))
+# %% [markdown]
+# Its discussion.
 """
+DRAWS = """\
+import os
+import matplotlib.pyplot as plt
+from bagua_jax.experiments import studies
+studies.use_style()
+figure, axes = plt.subplots()
+
+# %%
+print("on", os.environ["JAX_NUM_CPU_DEVICES"])
+studies.show(figure, "half_a_ring")
+studies.tell([studies.Row("a rate", 1.0, 1.0)])"""
 
 
-def test_a_killed_study_is_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-):
-    (tmp_path / "ends_of_studies.py").write_text(ENDS)  # a new process imports it
-    monkeypatch.syspath_prepend(str(tmp_path))
-    ends = importlib.import_module("ends_of_studies")
-    assert "killed by SIGKILL" in studies._run_in_process(ends.killed, "adam")
-    assert "exit code 1" in studies._run_in_process(ends.broken, "adam")
-    assert "AssertionError" in capfd.readouterr().err
-    assert studies._run_in_process(ends.fine, "adam") == ("table of adam", 1.0, 2.0)
+def write_scripts(folder: Path, monkeypatch: pytest.MonkeyPatch, **code: str) -> None:
+    for name in ("template", *ALL):
+        text = SCRIPT.format(code=code.get(name, "pass"))
+        (folder / _scripts.path(name).name).write_text(text)
+    monkeypatch.setattr(_scripts, "FOLDER", folder)
+    monkeypatch.setenv("IPYTHONDIR", str(folder / "ipython"))
+
+
+def test_the_command_writes_a_notebook_its_figure_and_its_page(tmp_path, monkeypatch):
+    write_scripts(tmp_path, monkeypatch, half_a_ring=DRAWS)
+    assert execute_notebooks.main(["--docs", str(tmp_path), "half_a_ring"]) == 0
+    finding = (tmp_path / "findings" / "half_a_ring.md").read_text("utf-8")
+    assert (
+        "| a rate | 1 | 1 |" in finding and "](../figures/half_a_ring.png)" in finding
+    )
+    assert (tmp_path / "figures" / "half_a_ring.png").exists()
+    notebook = nbformat.read(tmp_path / "notebooks" / "half_a_ring.ipynb", 4)
+    nbformat.validate(notebook)
+    _, draft, last, _, _ = notebook.cells
+    printed, figure, table = last.outputs
+    assert draft.outputs == [] and printed.text == "on 8\n"
+    assert "image/png" in figure.data and table.data["text/markdown"] in finding
 
 
 def test_the_command_continues_after_a_failure_and_keeps_old_pages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
-    def apart(target, name):
-        del target
-        return "died" if name == "adam" else studies._Ran(f"of {name}", 1.0, 2.0)
-
-    monkeypatch.setenv("BAGUA_FIGURES", "")
-    monkeypatch.setattr(studies, "_run_in_process", apart)
-    page = tmp_path / "studies.md"
-    assert studies.main(["--docs", str(tmp_path), "choosing", "consensus"]) == 0
-    assert studies.main(["--docs", str(tmp_path), "adam", "half_a_ring"]) == 1
-    assert "adam FAILED: died" in capsys.readouterr().err
-    text = page.read_text("utf-8")
+    killed = "import os; os._exit(9)"  # as if the system is out of memory
+    write_scripts(tmp_path, monkeypatch, adam=killed, quorum="assert 0, 'a claim'")
+    docs = "--docs", str(tmp_path)
+    assert execute_notebooks.main([*docs, "choosing"]) == 0
+    assert execute_notebooks.main([*docs, "adam", "quorum", "consensus"]) == 1
+    said = capsys.readouterr().err
+    assert "adam FAILED: Kernel died" in said and "a claim" in said
+    text = (tmp_path / "studies.md").read_text("utf-8")
     assert text.index("consensus.ipynb") < text.index("choosing.ipynb")
-    finding = (tmp_path / "findings" / "half_a_ring.md").read_text("utf-8")
-    assert "of half_a_ring" in finding and "](../figures/half_a_ring.png)" in finding
+    assert "adam.ipynb" not in text
     with pytest.raises(SystemExit):
-        studies.main(["--docs", str(tmp_path), "adams"])
+        execute_notebooks.main([*docs, "adams"])
 
 
 @pytest.mark.parametrize("name", studies.notebooks())
@@ -161,7 +179,7 @@ def test_committed_notebooks_are_their_scripts_executed(name: str):
     *own, footer = notebook.cells
     script = jupytext.read(studies.notebooks()[name][0]).cells
     sources = [[(x.cell_type, x.source) for x in each] for each in (own, script)]
-    assert sources[0] == sources[1], f"run {studies._COMMAND} {name}"
+    assert sources[0] == sources[1], f"run {execute_notebooks._COMMAND} {name}"
     code = [cell for cell in own if cell.cell_type == "code"]
     assert [cell.execution_count for cell in code] == [*range(1, len(code) + 1)]
     shown = [x.get("data", {}) for cell in code for x in cell.outputs]
@@ -172,7 +190,9 @@ def test_committed_notebooks_are_their_scripts_executed(name: str):
         assert tables[-1] in page.read_text("utf-8")
     elif name in studies.ORDER:  # its section counts the rows, and says that they agree
         assert "assert all(studies.agree(row) for row in rows)" in code[-1].source
-        section = studies._study_section(name, studies._Ran(tables[-1], 0.0, 0.0))
+        section = execute_notebooks._study_section(
+            name, execute_notebooks._Ran(tables[-1], 0.0)
+        )
         page = ROOT / "experiments" / "studies.md"
         assert section.removesuffix("0 s of CPU time).\n") in page.read_text("utf-8")
     for link in re.findall(r"\]\(([^)#]+)", footer.source):
@@ -202,22 +222,22 @@ def test_a_page_explains_every_helper_that_a_notebook_uses():
 
 @pytest.mark.release
 @pytest.mark.parametrize("flat", [0.5, 0.1])
-def test_the_template_holds_in_two_dimensions(flat, tmp_path, monkeypatch):
+def test_the_template_holds_in_two_dimensions(flat, tmp_path, monkeypatch, capsys):
     text = (FOLDER / "_template.py").read_text("utf-8")
     assert "= [1.0]" in text
     (tmp_path / "_template.py").write_text(text.replace("= [1.0]", f"= [1, {flat}]"))
-    monkeypatch.setattr(studies, "_NOTEBOOKS", tmp_path)
-    *_, last, _, proof = studies._execute("template")[0]
-    assert "Rate 0.96" in proof["outputs"][0]["text"]
-    printed, figure = last["outputs"]
+    monkeypatch.setattr(_scripts, "FOLDER", tmp_path)
+    studies.run("template")
+    printed = capsys.readouterr().out
+    assert "Rate 0.96" in printed
     # SGD leaves rate * sigma^2 / (n h (2 - rate * h)) in each dimension.
     floor = sum(0.2 / (16 * h * (2 - 0.2 * h)) for h in (1.0, flat))
-    found = re.search(r"predicted (.*), measured (.*)", printed["text"])
+    _, _, printed = printed.partition("table: ")[2].partition("\n")
+    found = re.search(r"predicted (.*), measured (.*)", printed)
     last = floor + 9 * (1 - 0.2 * flat) ** 120  # the start fades in 60 steps
     assert [*map(float, found.groups())] == pytest.approx([floor, last], rel=0.15)
-    early = re.findall(r"predicted for this step: (.*)", printed["text"])[:1]
+    early = re.findall(r"predicted for this step: (.*)", printed)[:1]
     assert [*map(float, early)] == pytest.approx([last] * (flat == 0.1), rel=0.02)
-    assert "image/png" in figure["data"]
 
 
 @pytest.mark.release
@@ -229,17 +249,17 @@ def test_the_template_holds_in_two_dimensions(flat, tmp_path, monkeypatch):
         "problems.quadratic(n, [1.0], targets=np.arange(n)[:, None], sigma=0.0)",
     ],
 )
-def test_the_template_survives_other_problems(edit, tmp_path, monkeypatch):
+def test_the_template_survives_other_problems(edit, tmp_path, monkeypatch, capsys):
     text = (FOLDER / "_template.py").read_text("utf-8")
     text, count = re.subn(r"(?m)^problem = .*", f"problem = {edit}", text)
     (tmp_path / "_template.py").write_text(text)
-    monkeypatch.setattr(studies, "_NOTEBOOKS", tmp_path)
+    monkeypatch.setattr(_scripts, "FOLDER", tmp_path)
     monkeypatch.setitem(sys.modules, "cvxpy", None)
-    *_, last, _, proof = studies._execute("template")[0]
-    printed = last["outputs"][0]["text"]
-    assert count == 1 and printed.count("measured") == 3
+    studies.run("template")
+    printed = capsys.readouterr().out
+    assert count == 1 and printed.count("measured") == 4
     assert "standard errors" not in printed and "not at the floor" not in printed
-    assert "bagua-jax[proofs]" in proof["outputs"][0]["text"]
+    assert "bagua-jax[proofs]" in printed
 
 
 def test_committed_pages_match_the_notebooks():
@@ -248,9 +268,9 @@ def test_committed_pages_match_the_notebooks():
         assert (ROOT / "experiments" / "figures" / f"{name}.png").exists()
     for name in studies.FINDINGS:
         page = (ROOT / "experiments" / "findings" / f"{name}.md").read_text("utf-8")
-        assert all(cell in page for cell in studies._prose(name)), name
+        assert all(cell in page for cell in execute_notebooks._prose(name)), name
     page = (ROOT / "experiments" / "studies.md").read_text("utf-8")
     for name in studies.ORDER:
-        assert studies._prose(name)[0].removeprefix("# ") in page, name
+        assert execute_notebooks._prose(name)[0].removeprefix("# ") in page, name
     for name in studies.FINDINGS:
         assert f"findings/{name}.md" in page, name

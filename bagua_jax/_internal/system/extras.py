@@ -14,6 +14,7 @@ EXTRAS: Mapping[str, tuple[str, ...]] = {
     "experiments": (
         "docstring_parser",
         "flax",
+        "jupytext",
         "matplotlib",
         "pandas",
         "platformdirs",
@@ -24,7 +25,7 @@ EXTRAS: Mapping[str, tuple[str, ...]] = {
         "tyro",
         "yaml",
     ),
-    "notebooks": ("ipywidgets", "jupyterlab", "jupytext"),
+    "notebooks": ("ipywidgets", "jupyterlab"),
     "proofs": ("clarabel", "cvxpy", "threadpoolctl"),
     "testing": ("chex", "pytest"),
     "async": ("zmq",),

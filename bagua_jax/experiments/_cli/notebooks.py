@@ -36,7 +36,7 @@ def main(command: NotebooksCommand) -> int:
     from bagua_jax.experiments import studies
     from bagua_jax.experiments._reports.terminal import Table
     from bagua_jax.experiments.config.messages import unknown
-    from bagua_jax.experiments.studies import _ipynb
+    from bagua_jax.experiments.studies import _scripts
 
     console, found = base.console(), studies.notebooks()
     if not command.name:
@@ -49,7 +49,9 @@ def main(command: NotebooksCommand) -> int:
     if path.exists():
         console.print(f"{path} exists already and is not changed.")
     else:
-        _ipynb.write(_ipynb.read_cells(found[command.name][0]), path)
+        import jupytext
+
+        jupytext.write(_scripts.as_notebook(command.name), path)
         console.print(f"written: {path}")
     if not command.open:
         return 0

@@ -1,26 +1,18 @@
 """Run the studies in ``experiments/studies/notebooks``, and provide their helpers.
 
-``python -m bagua_jax.experiments.studies`` runs each study in its own process, and
-writes its executed notebook to experiments/notebooks/, its figure, and its page. Most
-studies are sections of experiments/studies.md. Findings, results that the papers do not
-state, have pages in experiments/findings/. With the environment variable
+Most studies are sections of experiments/studies.md. Findings, results that the papers
+do not state, have pages in experiments/findings/. With the environment variable
 ``BAGUA_FAST=1``, studies use fewer workers and steps to check the same claims in
 seconds.
 """
 
-import argparse
 import importlib.util
 import io
-import multiprocessing
 import os
-import re
-import signal
+import runpy
 import sys
-import time
 import weakref
 from collections.abc import Callable, Sequence
-from importlib import resources
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 from unittest import mock
@@ -28,9 +20,8 @@ from unittest import mock
 import numpy as np
 
 from bagua_jax._internal import submodules
-from bagua_jax._internal.system.machine import processor
 from bagua_jax.experiments._reports.drawing.figures import STYLE as STYLE
-from bagua_jax.experiments.studies import _ipynb
+from bagua_jax.experiments.studies import _scripts
 
 __all__ = [
     "FAST",
@@ -43,7 +34,6 @@ __all__ = [
     "compare",
     "explore",
     "label_ends",
-    "main",
     "need_devices",
     "notebooks",
     "run",
@@ -54,9 +44,6 @@ __all__ = [
 
 FAST = os.environ.get("BAGUA_FAST") == "1"
 """Whether studies use fewer workers and steps."""
-
-_PACKAGE_DIR = Path(str(resources.files("bagua_jax.experiments")))
-_NOTEBOOKS = _PACKAGE_DIR / "studies" / "notebooks"
 
 ORDER = (
     "compression_constants",
@@ -156,9 +143,7 @@ def compare(rows: Sequence[Row]) -> str:
 
 def tell(rows: Sequence[Row]) -> None:
     """Show rows as a table in Jupyter, else print them."""
-    if _ipynb.is_executing():
-        _ipynb.display(compare(rows))
-    elif _in_jupyter():
+    if _in_jupyter():
         from IPython.display import Markdown, display
 
         display(Markdown(compare(rows)))
@@ -278,7 +263,7 @@ def _display_open_figures() -> None:
 
 
 def show(figure: Any, name: str) -> None:
-    """Show a figure in Jupyter, and save it if ``main`` runs the study.
+    """Show a figure in Jupyter, and save it if ``make notebooks`` runs the study.
 
     Args:
         figure: a matplotlib figure.
@@ -288,7 +273,7 @@ def show(figure: Any, name: str) -> None:
         write(figure, Path(folder) / f"{name}.png")
     if draft := _DRAFTS.pop(figure, None):
         draft.update({"text/plain": ""}, raw=True)
-    if _in_jupyter() or _ipynb.is_executing():
+    if _in_jupyter():
         _display(figure)
 
 
@@ -310,7 +295,7 @@ def explore(draw: Callable[..., None], **choices: Sequence[Any]) -> None:
 
     middle = {name: values[len(values) // 2] for name, values in choices.items()}
     figure = make_figure(**middle)
-    if not _in_jupyter() and not _ipynb.is_executing():
+    if not _in_jupyter():
         return
     shown = _display(figure)
     if shown is None or not importlib.util.find_spec("ipywidgets"):
@@ -341,28 +326,17 @@ def _in_jupyter() -> bool:
 def _display(figure: Any) -> Any:
     """Show a figure below the cell; return a handle that can replace it."""
     import matplotlib.pyplot as plt
-
-    plt.close(figure)
-    if _ipynb.is_executing():
-        return _ipynb.display(_small_png(figure))
     from IPython.display import display
 
+    plt.close(figure)
     return display(figure, display_id=True)
 
 
 def write(figure: Any, path: Path) -> None:
     """Save a figure as a small PNG file for the documentation."""
-    Path(path).write_bytes(_small_png(figure))
-
-
-def _small_png(figure: Any) -> bytes:
-    from PIL import Image
-
-    full, small = io.BytesIO(), io.BytesIO()
+    full = io.BytesIO()
     figure.savefig(full, dpi=120)
-    quantized = Image.open(full).convert("RGB").quantize(128)  # fewer colors
-    quantized.save(small, "png", optimize=True)
-    return small.getvalue()
+    Path(path).write_bytes(_scripts.with_fewer_colors(full.getvalue()))
 
 
 # --- running --------------------------------------------------------------------------
@@ -377,209 +351,23 @@ def run(name: str) -> dict[str, Any]:
     Returns:
         The study's global variables; ``rows`` is its table of results.
     """
-    cells, found = _execute(name)
-    for output in (x for cell in cells for x in cell.get("outputs", ())):
-        if text := output.get("text") or output["data"].get("text/markdown"):
-            print(text.rstrip("\n"))
-    return found
-
-
-def _execute(name: str) -> tuple[list[_ipynb.Cell], dict[str, Any]]:
-    """Run a study; return its cells with their outputs, and its global variables."""
     import matplotlib
 
     matplotlib.use("Agg")
     import matplotlib.pyplot as plt
 
-    shown = mock.patch.object(plt, "show", lambda: _display(plt.gcf()))
-    with plt.style.context("default"), shown:
-        found = _ipynb.execute(_script(name))
+    with plt.style.context("default"), mock.patch.object(plt, "show"):
+        found = runpy.run_path(str(_scripts.path(name)), run_name="__main__")
         plt.close("all")
     return found
-
-
-def _script(name: str) -> Path:
-    return _NOTEBOOKS / ("_template.py" if name == "template" else f"{name}.py")
 
 
 def notebooks() -> dict[str, tuple[Path, str]]:
     """Return file and title of each study by name, with a template first."""
     return {
-        name: (_script(name), _prose(name)[0].splitlines()[0].removeprefix("# "))
+        name: (_scripts.path(name), _scripts.title(name))
         for name in ("template", *ORDER, *FINDINGS)
     }
-
-
-def _prose(name: str) -> list[str]:
-    """Return the text cells of a study as Markdown."""
-    cells = _ipynb.read_cells(_script(name))
-    return [cell["source"] for cell in cells if cell["cell_type"] == "markdown"]
-
-
-_NOTEBOOK_FOOTER = """\
-*`make notebooks` executed this notebook from
-[its script](../../bagua_jax/experiments/studies/notebooks/{script}).
-`bagua-jax notebooks {name}` gives you a copy to edit. Helpers such as `simulate` are
-explained in [one table](../README.md#helpers-of-the-notebooks).*"""
-
-
-def _with_footer(name: str, cells: Sequence[_ipynb.Cell]) -> list[_ipynb.Cell]:
-    text = _NOTEBOOK_FOOTER.format(name=name, script=_script(name).name)
-    return [*cells, {"cell_type": "markdown", "source": text}]
-
-
-def _image_tag(name: str) -> str:
-    return f"![{name}](figures/{name}.png)"
-
-
-# A study whose values do not agree fails in its last cell, and gets no section.
-_STUDY_RESULT = """\
-*Result.* All {rows} measured values agree with their predictions.
-[The notebook](notebooks/{name}.ipynb) lists them ({seconds:.0f} s of CPU time).
-"""
-
-
-def _study_section(name: str, ran: "_Ran") -> str:
-    opening = re.sub(r"^# ", "## ", _prose(name)[0])
-    rows = len(ran.table.splitlines()[2:])
-    result = _STUDY_RESULT.format(rows=rows, name=name, seconds=ran.seconds)
-    return "\n\n".join((opening, _image_tag(name), result))
-
-
-_FINDING_FOOTER = """\
----
-
-*Written by `{command} {name}`, which runs
-[the notebook](../notebooks/{name}.ipynb).
-`bagua_jax.theory` computes the predictions. The measurements are of
-`bagua_jax.algorithms` with simulated workers, ± one standard error over replicas
-({seconds:.0f} s of CPU time on {machine}).*
-"""
-
-
-def _finding_page(name: str, ran: "_Ran") -> str:
-    """Return the page of a finding: question, figure, method, table and discussion."""
-    figure = _image_tag(name).replace("(figures/", "(../figures/")
-    about = _FINDING_FOOTER.format(
-        command=_COMMAND, name=name, seconds=ran.seconds, machine=processor()
-    )
-    opening, *method, discussion = _prose(name)
-    return "\n\n".join((opening, figure, *method, ran.table, discussion, about))
-
-
-_COMMAND = "python -m bagua_jax.experiments.studies"
-_PAGE_HEADER = """\
-# Studies: predictions and measurements
-
-*Written by `make notebooks`.*
-
-Each study is an executed notebook, and `bagua-jax notebooks NAME` opens a copy of it in
-Jupyter ([their helpers](README.md#helpers-of-the-notebooks)). The first cell, shown below,
-states the question and the theoretical prediction. The last cell checks the result, also
-in the test suite (with `BAGUA_FAST=1`). `bagua_jax.theory` computes the predictions. The
-measurements are of `bagua_jax.algorithms` with simulated workers, on {machine}.
-Values agree if they differ by at most four standard errors over independent runs, plus a
-tolerance that the notebook states. Results that the papers do not state have their own pages:
-{findings}.
-"""  # noqa: E501
-
-
-def _studies_page(sections: dict[str, str]) -> str:
-    """Return the page with the sections of all studies that have run."""
-    findings = []
-    for name in FINDINGS:
-        title = _prose(name)[0].splitlines()[0].removeprefix("# ")
-        findings.append(f"[{title}](findings/{name}.md)")
-    head = _PAGE_HEADER.format(machine=processor(), findings=";\n".join(findings))
-    return "\n".join([head, *(sections[name] for name in ORDER if name in sections)])
-
-
-class _Ran(NamedTuple):
-    """The result of a study: its table, CPU seconds, peak memory in MB, and cells."""
-
-    table: str
-    seconds: float
-    memory: float
-    cells: Sequence[_ipynb.Cell] = ()
-
-
-def _run_and_send_result(name: str, pipe: Connection) -> None:
-    import resource  # missing on Windows, so not imported at the top
-
-    need_devices(8)
-    cells, found = _execute(name)
-    table = compare(found.get("rows", ()))
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    unit = 1024**2 if sys.platform == "darwin" else 1024
-    pipe.send(_Ran(table, used.ru_utime + used.ru_stime, used.ru_maxrss / unit, cells))
-
-
-def _run_in_process(target: Any, name: str) -> _Ran | str:
-    """Run a study in its own process; return its result or an error message.
-
-    A process that is killed, usually for lack of memory, cannot report that itself.
-    """
-    context = multiprocessing.get_context("spawn")
-    receive, send = context.Pipe(duplex=False)
-    process = context.Process(target=target, args=(name, send))
-    process.start()
-    send.close()  # so that recv() fails if the process dies
-    try:
-        found = receive.recv()
-    except EOFError:
-        found = None
-    process.join()
-    if found is not None:
-        return found
-    code = process.exitcode or 0
-    if code >= 0:
-        return f"stopped with exit code {code}; its message is above"
-    how = f"its process was killed by {signal.Signals(-code).name}"
-    if -code == signal.SIGKILL:
-        how += ", probably for lack of memory: free some, or run this study alone"
-    return how
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run studies, and write notebooks, figures and pages; return 1 on a failure."""
-    parser = argparse.ArgumentParser(prog=_COMMAND, description=__doc__)
-    parser.add_argument("--docs", type=Path, default=Path("experiments"))
-    names = tuple(notebooks())
-    parser.add_argument("names", nargs="*", help=f"default: all of {', '.join(names)}")
-    given = parser.parse_args(arguments)
-    if unknown := set(given.names) - set(names):
-        parser.error(f"no study is called {', '.join(sorted(unknown))}")
-    for folder in ("figures", "findings", "notebooks"):
-        (given.docs / folder).mkdir(parents=True, exist_ok=True)
-    os.environ["BAGUA_FIGURES"] = str(given.docs / "figures")
-    page, failed = given.docs / "studies.md", []
-    old = page.read_text(encoding="utf-8").split("\n## ") if page.exists() else []
-    sections = {
-        name: "## " + part for part in old for name in ORDER if _image_tag(name) in part
-    }
-    for name in given.names or names:
-        start = time.perf_counter()
-        ran = _run_in_process(_run_and_send_result, name)
-        if isinstance(ran, str):
-            failed.append(name)
-            print(f"{name} FAILED: {ran}.", file=sys.stderr, flush=True)
-            continue
-        print(
-            f"{name}: {ran.seconds:.0f} s of CPU time, "
-            f"{time.perf_counter() - start:.0f} s in all, {ran.memory:.0f} MB at most",
-            flush=True,
-        )
-        notebook = given.docs / "notebooks" / f"{name}.ipynb"
-        _ipynb.write(_with_footer(name, ran.cells), notebook)
-        if name in FINDINGS:
-            text = _finding_page(name, ran)
-            (given.docs / "findings" / f"{name}.md").write_text(text, "utf-8")
-        elif name in ORDER:
-            sections[name] = _study_section(name, ran)
-            page.write_text(_studies_page(sections), "utf-8")
-    if failed:
-        print(f"{len(failed)} failed: {', '.join(failed)}", file=sys.stderr)
-    return 1 if failed else 0
 
 
 def __getattr__(name: str) -> object:

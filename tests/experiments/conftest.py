@@ -43,6 +43,8 @@ class Lab:
         fields = SMALL | changes
         if changes.keys() & {"rounds", "epochs"} and "steps" not in changes:
             del fields["steps"]
+        if "global_batch_size" in changes:
+            del fields["batch_size"]
         path.write_text(yaml.safe_dump(fields, sort_keys=False))
         return str(path)
 

@@ -26,6 +26,7 @@ VALUES = {
     "weighting": "size",
     "client_optimizer": "reset",
     "batch_size": 8,
+    "global_batch_size": 32,
     "accumulate": 2,
     "compute": "bfloat16",
     "clip_before": 0.01,

@@ -111,7 +111,8 @@ def lower_each(
     task = made.task
     data = made.data
     params = jax.eval_shape(task.init, jax.random.key(config.seed))
-    size = config.samples
+    there._require_equal_shares()
+    size = there.samples
     if size == "full":
         size = feed(there, data).batch_size
     shape = place.workers, size

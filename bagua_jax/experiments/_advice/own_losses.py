@@ -12,7 +12,7 @@ from bagua_jax.experiments.runs.finished import Finished
 
 _METRIC = "eval/loss"
 _BASELINES = ("gradient_allreduce", "plain", "baseline")  # an algorithm, or a curve
-_ALIKE = ("workers", "per_node", "batch_size", "accumulate")
+_ALIKE = ("workers", "per_node", "batch_size", "global_batch_size", "accumulate")
 
 
 def measured(

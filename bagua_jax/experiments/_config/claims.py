@@ -234,7 +234,7 @@ def check_metrics(
                     f"{where}: with seconds, the steps of {label} depend on its seed. "
                     "Compare the final values."
                 )
-            every = run._in_steps(run.eval_every)
+            every = run._in_steps(run._eval_interval)
             if metric.startswith("train/"):
                 is_measured = 0 < step <= run.steps
             else:

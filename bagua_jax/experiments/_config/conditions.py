@@ -95,6 +95,8 @@ class Conditions:
             `local_epochs` or of the algorithm's `local_steps`. Its schedule goes on.
             The default is `reset` with `local_epochs`, and otherwise `keep`.
         batch_size: Samples per worker and batch; `full` takes all that a worker has.
+        global_batch_size: Samples of all workers in one step, instead of `batch_size`.
+            It must be a multiple of `accumulate` times the workers of a round.
         accumulate: Number of batches whose gradients a worker averages for one step.
         compute: Data type of loss and gradient. With `bfloat16` the parameters stay
             float32. `float64` also holds for parameters, states and messages; a part
@@ -102,7 +104,8 @@ class Conditions:
         clip_before: Clip the gradient of each worker to this norm before it is sent.
         clip_after: Clip the averaged gradient to this norm before the optimizer.
         seed: Seed of the data split, the shards, the data order and the parameters.
-        eval_every: Steps between evaluations. The last step is always evaluated.
+        eval_every: Steps between evaluations. The last step is always evaluated. Unless
+            you set it, a short run gets evaluations in between, at least ten in all.
         eval_workers: Whether to test each worker's own model too, if models differ.
             This costs a pass over the test data for each worker.
         checkpoint_every: Steps between checkpoints. Unless you set it, some are left
@@ -152,7 +155,10 @@ class Conditions:
         None, identifies="if set"
     )
     batch_size: int | Literal["full"] = setting(
-        32, COUNT, identifies=True, tuned=True, per_entry=True
+        Default(32), COUNT, identifies=True, tuned=True, per_entry=True
+    )
+    global_batch_size: int | None = _later(
+        None, COUNT, identifies="if set", tuned=True, per_entry=True
     )
     accumulate: int = setting(1, COUNT, identifies="if set", tuned=True, per_entry=True)
     compute: Literal["float32", "bfloat16", "float64"] = setting(

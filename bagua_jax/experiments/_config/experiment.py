@@ -3,7 +3,7 @@
 import copy
 import dataclasses
 import functools
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
@@ -31,9 +31,13 @@ from bagua_jax.experiments.config.messages import (
 
 _MAX_ALGORITHMS = 100
 _EVALUATIONS = 50  # in a run of so many seconds, by default
+_LEAST_EVALUATIONS = 10  # in any other run, by default
+_SPLITS = 1, 2, 5, 10, 25, 50  # of the default interval, whose steps stay evaluated
 
 LENGTHS = "steps", "epochs", "rounds", "seconds"
 """The fields that can give the length of a run."""
+BATCHES = "batch_size", "global_batch_size"
+"""The fields that can give the size of a batch."""
 
 
 @dataclass(frozen=True)
@@ -70,6 +74,7 @@ class ExperimentConfig(Conditions):
                 f"{given[1]}: is the length of the run, and so is {given[0]}. Remove "
                 "one of the two."
             )
+        self._divide_the_batch()
         if not self.algorithms:
             raise ConfigError(
                 "algorithms: must list at least one algorithm, got none. "
@@ -88,6 +93,46 @@ class ExperimentConfig(Conditions):
                     f"{quote(label)}; give each its own label."
                 )
 
+    def _divide_the_batch(self) -> None:
+        """Derive ``batch_size`` as a default, so that other workers derive it again."""
+        is_written = not isinstance(self.batch_size, Default)
+        if self.global_batch_size is None:
+            if not is_written:
+                vars(self)["batch_size"] = Conditions.batch_size
+            return
+        if is_written:
+            raise ConfigError(
+                "global_batch_size: is the size of a step, and so is batch_size. "
+                "Remove one of the two."
+            )
+        if self.local_epochs:
+            raise ConfigError(
+                "global_batch_size: with local_epochs the clients take different "
+                "numbers of steps, so there is no common step. Use batch_size."
+            )
+        if self.step_seconds is not None:
+            raise ConfigError(
+                "global_batch_size: step_seconds is the time of a batch of any size, "
+                "so smaller shares would take as long. Use batch_size."
+            )
+        share = self.global_batch_size // (self.taking * self.accumulate)
+        vars(self)["batch_size"] = Default(max(1, share))
+
+    def _require_equal_shares(self) -> None:
+        """Refuse a global batch only for a run; a sweep may replace these workers."""
+        batches = self.taking * self.accumulate
+        if not self.global_batch_size or self.global_batch_size % batches == 0:
+            return
+        who = f"{self.taking:,} workers" + " of a round" * self.is_sampled
+        if self.accumulate > 1:
+            who += f" with {self.accumulate:,} batches each"
+        below = self.global_batch_size // batches * batches
+        sizes = " or ".join(str(x) for x in (below, below + batches) if x)
+        raise ConfigError(
+            f"global_batch_size: {who} cannot share {self.global_batch_size:,} samples "
+            f"equally. Use a multiple of {batches:,}, such as {sizes}."
+        )
+
     def _optimizer_of(self, algorithm: AlgorithmConfig) -> OptimizerConfig:
         """Return an entry's optimizer, completed by that of this config."""
         own = algorithm.optimizer
@@ -100,16 +145,31 @@ class ExperimentConfig(Conditions):
 
     def run(self, algorithm: AlgorithmConfig, optimizer: OptimizerConfig) -> "Run":
         """Make the run of one algorithm whose arguments are all given."""
+        self._require_equal_shares()
         common = {f.name: getattr(self, f.name) for f in dataclasses.fields(Conditions)}
         algorithm = dataclasses.replace(algorithm, optimizer=None)
         common["steps"] = int(self.steps)
-        if isinstance(self.eval_every, Default):
-            in_seconds = self.seconds and self.seconds / _EVALUATIONS
-            common["eval_every"] = in_seconds or int(self.eval_every)
+        common["batch_size"] = _plain(self.batch_size)
+        if self.seconds and isinstance(self.eval_every, Default):
+            common["eval_every"] = self.seconds / _EVALUATIONS
         if self.rounds:  # as configs are stored; see `_rounds.in_steps`
             each = algorithm.arguments.get("local_steps") or 1
             common["steps"] = self.rounds * each
         return Run(**common, algorithm=algorithm, optimizer=optimizer)
+
+
+def _plain(value: Any) -> Any:
+    return int(value) if isinstance(value, Default) else value
+
+
+def with_batches_unset(
+    config: ExperimentConfig, names: Collection[str]
+) -> ExperimentConfig:
+    """Make room for fields, if one of them replaces the config's size of a batch."""
+    if {*names}.isdisjoint(BATCHES):
+        return config
+    unset = {name: getattr(Conditions, name) for name in BATCHES}
+    return dataclasses.replace(config, **unset)
 
 
 def lengths(config: Conditions) -> list[str]:
@@ -169,6 +229,25 @@ class Run(Conditions):
     def _needs_server(self) -> bool:
         return bool(self._buffer) or super()._needs_server
 
+    @property
+    def _eval_interval(self) -> float:
+        """``eval_every``; by default a part of it, if the run is short.
+
+        An evaluation changes nothing of the training, so further ones between the
+        multiples of ``eval_every`` leave the identity of the run as it is.
+        """
+        if not isinstance(self.eval_every, Default):
+            return self.eval_every
+        longest = (self.rounds or self.steps) // _LEAST_EVALUATIONS
+        if self.eval_every <= longest:
+            return self.eval_every
+        parts = (round(self.eval_every / x) for x in _SPLITS)
+        fitting = [x for x in parts if 1 <= x <= longest] or [1]
+        period = self.algorithm.arguments.get("local_steps")
+        if not self.rounds and isinstance(period, int) and period > 0:
+            fitting = [x for x in fitting if x % period == 0] or fitting
+        return max(fitting)
+
     def _next_due(self, step: int, interval: float) -> int:
         """Return the first later step for ``eval_every`` or ``checkpoint_every``."""
         if self.seconds and self._timeline:
@@ -186,19 +265,21 @@ class Run(Conditions):
 
         Names, the output folder, the number of processes and the interval of
         checkpoints are left out. On one machine, two runs with equal identity have
-        bit-identical metrics.
+        bit-identical metrics on the steps that both evaluate.
         """
         algorithm = algorithm_to_dict(self.algorithm)
         del algorithm["label"]
         chosen, always = {}, {}
         for f in dataclasses.fields(Conditions):
-            value, identifies = getattr(self, f.name), f.metadata["identifies"]
+            value, identifies = _plain(getattr(self, f.name)), f.metadata["identifies"]
             if identifies is True:
                 always[f.name] = value
             elif identifies and value != f.default:
                 chosen[f.name] = value
         if self.seconds:  # the steps follow from them, and from the seed
             del always["steps"]
+        if self.global_batch_size:  # a sweep over workers then varies only them
+            del always["batch_size"]
         if self.on_nan == "drop":  # a run that has stopped may continue with it
             del chosen["on_nan"]
         optimizer = optimizer_to_dict(self.optimizer)

@@ -256,8 +256,11 @@ def _fields_of(config: ExperimentConfig | Run) -> dict[str, Any]:
             raw[f.name] = value
     if config.rounds or config.epochs or config.seconds:
         raw.pop("steps", None)
-    if config.seconds and isinstance(config.eval_every, Default):
-        del raw["eval_every"]  # it would mean 50 seconds
+    if config.global_batch_size:
+        del raw["batch_size"]
+    every = config.eval_every
+    if isinstance(every, Default) and every == ExperimentConfig.eval_every:
+        del raw["eval_every"]  # written, it would mean fewer evaluations
     raw.pop("algorithm", None)
     raw.pop("_timeline", None)
     raw.pop("_asked", None)

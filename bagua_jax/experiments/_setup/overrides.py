@@ -14,7 +14,7 @@ from typing import Any
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments._config import ExperimentConfig
-from bagua_jax.experiments._config.experiment import LENGTHS
+from bagua_jax.experiments._config.experiment import BATCHES, LENGTHS
 from bagua_jax.experiments._config.files import dump_to_run
 from bagua_jax.experiments._config.strict_yaml import read_call_text
 from bagua_jax.experiments._setup import formulas
@@ -81,8 +81,9 @@ def expand(config: ExperimentConfig, point: Mapping[str, Any]) -> ExperimentConf
         ConfigError: if there is no such field, or a value is not valid.
     """
     raw = configs.read_yaml(dump_to_run(config))
-    if point.keys() & {*LENGTHS}:  # it replaces a length in another unit
-        raw = {k: v for k, v in raw.items() if k not in LENGTHS}
+    for units in LENGTHS, BATCHES:
+        if point.keys() & {*units}:  # it replaces a value in another unit
+            raw = {k: v for k, v in raw.items() if k not in units}
     raw.setdefault("optimizer", {"name": config.optimizer.name})
     entries = {entry["label"]: entry for entry in raw["algorithms"]}
 

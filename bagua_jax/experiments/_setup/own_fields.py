@@ -11,13 +11,17 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from bagua_jax.experiments._config.conditions import Conditions
-from bagua_jax.experiments._config.experiment import ExperimentConfig
+from bagua_jax.experiments._config.experiment import (
+    BATCHES,
+    ExperimentConfig,
+    with_batches_unset,
+)
 from bagua_jax.experiments._config.fields import having
 from bagua_jax.experiments._config.methods import AlgorithmConfig
 from bagua_jax.experiments._config.types import check_value, type_hints
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 
-SIZES = "workers", "batch_size", "accumulate"
+SIZES = "workers", *BATCHES, "accumulate"
 ALLOWED = having(Conditions, "per_entry")
 
 ANY_COMMAND = "bagua-jax run CONFIG"
@@ -126,7 +130,7 @@ def _parameters(algorithm: AlgorithmConfig) -> Collection[str]:
 def _with(config: ExperimentConfig, fields: Mapping[str, Any]) -> ExperimentConfig:
     hints = type_hints(Conditions)
     checked = {name: check_value(x, hints[name], name) for name, x in fields.items()}
-    return dataclasses.replace(config, **checked)
+    return dataclasses.replace(with_batches_unset(config, fields), **checked)
 
 
 def _without(algorithm: AlgorithmConfig, names: Collection[str]) -> AlgorithmConfig:

@@ -49,12 +49,13 @@ def in_steps(run: Run, steps: float) -> Run:
         return run
 
     def converted(rounds: float) -> int:
-        return rounds if isinstance(rounds, Default) else max(1, round(rounds * steps))
+        return max(1, round(rounds * steps))
 
+    every, saving = converted(run.eval_every), run.checkpoint_every
     return dataclasses.replace(
         run,
         rounds=None,
         steps=converted(run.rounds),
-        eval_every=converted(run.eval_every),
-        checkpoint_every=converted(run.checkpoint_every),
+        eval_every=Default(every) if isinstance(run.eval_every, Default) else every,
+        checkpoint_every=saving if isinstance(saving, Default) else converted(saving),
     )

@@ -194,7 +194,7 @@ class _Loop:
         step, since, saving = start, time.perf_counter(), _Saving(self.members)
         has_replicas = run.where != "simulate" and self.program.checksums is not None
         while step < run.steps:
-            evaluation_due = run._next_due(step, run.eval_every)
+            evaluation_due = run._next_due(step, run._eval_interval)
             saving_due = saving.next_due(step)
             end = min(run.steps, evaluation_due, saving_due)
             most = min(end - step, stride - len(pending))

@@ -41,7 +41,7 @@ ERROR = "_error"
 # Any other field that a run has set is refused, and so is a field of a later version.
 _COVERED = frozenset(
     "task workers where sharding batch_size compute seed steps epochs rounds "
-    "eval_every eval_workers algorithm optimizer".split()
+    "global_batch_size eval_every eval_workers algorithm optimizer".split()
 )
 _INSTEAD = {
     "accumulate": "multiply batch_size by it",

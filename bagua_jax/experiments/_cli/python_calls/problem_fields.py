@@ -28,6 +28,11 @@ def applied(config: object, keywords: Mapping[str, object]) -> object:
         )
     if isinstance(config, str | os.PathLike):
         config = configs.load(os.fspath(config))
+    if written.get("global_batch_size") or getattr(config, "global_batch_size", None):
+        raise ConfigError(
+            f"global_batch_size: the problem has batch_size {fields['batch_size']}. "
+            "Remove it from the config, or pass it as a keyword to replace that."
+        )
     if isinstance(config, ExperimentConfig):
         values = {name: getattr(config, name) for name in fields}
         written = {k: x for k, x in values.items() if x != getattr(ExperimentConfig, k)}

@@ -13,7 +13,12 @@ from bagua_jax.experiments._cli.shared.base import complain
 from bagua_jax.experiments._config import ExperimentConfig, claims
 from bagua_jax.experiments._config import paths as _paths
 from bagua_jax.experiments._config import secrets as _secrets
-from bagua_jax.experiments._config.experiment import LENGTHS, lengths
+from bagua_jax.experiments._config.experiment import (
+    BATCHES,
+    LENGTHS,
+    lengths,
+    with_batches_unset,
+)
 from bagua_jax.experiments._config.mistakes import together
 from bagua_jax.experiments._setup.overrides import is_schedule
 from bagua_jax.experiments._setup.sweep import grid_of
@@ -54,6 +59,7 @@ def defaults(
     """Return the config in which a command replaces the fields at ``paths``."""
     claims.check(map(claims.parse, config.claims), config)
     config = _in_unit_of(paths - {"seconds"} if command == "async" else paths, config)
+    config = with_batches_unset(config, paths)
     if command in _WITH_GRIDS:
         config = dataclasses.replace(config, sweep=grid_of(config))
     # Keep the runs of a sweep separate from those of `bagua-jax run`.
@@ -118,8 +124,9 @@ def _in_unit_of(paths: Set[str], config: ExperimentConfig) -> ExperimentConfig:
 def _fixed_in_sweep(paths: Set[str], config: ExperimentConfig) -> ExperimentConfig:
     """Let the new value of a field replace its values in the config's sweep."""
     grid = dict(config.sweep)
-    if paths & {*LENGTHS}:  # a length in any unit replaces the others
-        grid = {k: v for k, v in grid.items() if k in paths or k not in LENGTHS}
+    for units in LENGTHS, BATCHES:
+        if paths & {*units}:  # a value in any unit replaces the others
+            grid = {k: v for k, v in grid.items() if k in paths or k not in units}
     for path in sorted(x for x in paths if grid.keys() & {x, x.partition(".")[0]}):
         grid[path] = [operator.attrgetter(path)(config)]
         if path == "algorithms":

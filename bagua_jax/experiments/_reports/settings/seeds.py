@@ -204,7 +204,9 @@ def _steps_follow_batches(
     steps: dict[str, dict[str, set[Any]]] = {}
     for name, run in runs.items():
         problem = repr((run.label, fields[name] | {"steps": 0, "seed": 0}))
-        batch = repr([*map(run.settings.get, ("batch_size", "accumulate"))])
+        batch = repr(
+            [*map(run.settings.get, ("batch_size", "global_batch_size", "accumulate"))]
+        )
         own = steps.setdefault(problem, {}).setdefault(batch, set())
         own.add(fields[name].get("steps"))
     return any(len({*map(frozenset, own.values())}) > 1 for own in steps.values())

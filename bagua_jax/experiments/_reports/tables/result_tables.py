@@ -63,7 +63,7 @@ def few_evaluations(runs: Sequence[Finished]) -> list[str]:
     """Explain curves that are a straight line because ``eval_every`` is too large."""
     configs = [run.run for run in runs if run.run]
     are_few = (
-        x.seconds <= x.eval_every if x.seconds else 2 < x.steps < x.eval_every
+        x.seconds <= x.eval_every if x.seconds else 2 < x.steps < x._eval_interval
         for x in configs
     )
     if configs and all(are_few):

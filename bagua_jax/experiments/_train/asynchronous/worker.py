@@ -183,7 +183,7 @@ def work(
     def model(params: Any) -> Any:
         return recorded(train.judged(params)), train.model_state
 
-    every, like = run._in_steps(run.eval_every), model(params)
+    every, like = run._in_steps(run._eval_interval), model(params)
     with (
         Recorder(folder, worker, every, like, key, saved) as recorder,
         contextlib.ExitStack() as noting,

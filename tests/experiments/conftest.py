@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import pickle
 import sys
 import textwrap
 from pathlib import Path
@@ -11,6 +12,7 @@ import yaml
 
 from bagua_jax._internal.system import stopping
 from bagua_jax.algorithms import REGISTRY
+from bagua_jax.experiments._config import given_objects
 from bagua_jax.experiments._store import checkpoint
 from bagua_jax.experiments._train import loop
 from bagua_jax.experiments.cli import main
@@ -115,3 +117,14 @@ def lab(tmp_path, capsys, monkeypatch, devices, without_figures) -> Lab:
     # Make records independent of the machine's speed.
     monkeypatch.setattr(loop, "_WRITE_EVERY_S", 1e9)
     return lab
+
+
+@pytest.fixture
+def in_another_process(monkeypatch):
+    """Return a function that takes the objects of its Python call away from a run."""
+
+    def without_objects(run):
+        monkeypatch.setattr(given_objects, "_last_nameless", {})
+        return pickle.loads(pickle.dumps(run))
+
+    return without_objects

@@ -146,6 +146,21 @@ def test_a_task_follows_the_variables_of_its_cell(monkeypatch):
         assert run.summary["eval/loss"] == pytest.approx(-0.1 * steps, rel=1e-5)
 
 
+def test_a_result_keeps_the_objects_of_its_call(monkeypatch, in_another_process):
+    runs = []
+    for rows in 64, 128:
+        task = slope({"rows": rows, "start": 0.0})
+        monkeypatch.setattr(sys.modules["__main__"], "my_task", task, raising=False)
+        runs += experiments.run(SMALL, task=task, experiment=f"e{rows}", steps=1)
+    assert [len(run.clients()[0]) for run in runs] == [32, 64]
+
+    (run,) = experiments.run(SMALL, task=slope({"rows": 64, "start": 0.0}), steps=1)
+    assert "__objects__" not in sys.modules
+    assert len(experiments.load(run.folder)[0].clients()[0]) == 32
+    with pytest.raises(ConfigError, match="was an object in a call .* Repeat that"):
+        in_another_process(run).clients()
+
+
 def test_the_frame_adds_up_the_bytes_of_both_phases():
     method = "local_sgd(local_steps=2, warmup_steps=2)"
     table = experiments.frame(experiments.run(SMALL, algorithms=[method]))

@@ -2,6 +2,7 @@
 
 import dataclasses
 import itertools
+import pickle
 
 import jax
 import jax.numpy as jnp
@@ -332,12 +333,27 @@ def test_a_loop_over_problems_gives_no_run_the_data_of_another(names, train):
         train(task=problem_of(scale * Y), experiment=name, steps=2)[0]
         for scale, name in zip((1, 2), names, strict=True)
     )
+    np.testing.assert_array_equal(first.clients()[1][1], Y[1])
+    assert_exact(first)
+    read_again = pickle.loads(pickle.dumps(first))  # it has only the problem's name
     with pytest.raises(ConfigError, match=r"data.* changed since it was trained"):
-        first.theory()
+        read_again.theory()
     with pytest.raises(ConfigError, match=r"clients: the data .* have changed"):
-        first.clients()
+        read_again.clients()
     np.testing.assert_array_equal(last.clients()[1][1], 2 * Y[1])
     assert_exact(last)
+
+
+def test_one_figure_has_the_theory_of_each_calls_own_method(train):
+    def scaled(scale):
+        return {"name": lambda rate: optax.sgd(scale * rate)}
+
+    runs = [train(optimizer=scaled(x), steps=2)[0] for x in (1.0, 2.0)]
+    assert runs[0].settings == runs[1].settings
+    with pytest.warns(UserWarning, match="differ in the program of their method"):
+        figure = experiments.compare(runs, panel="steps", theory=True).figure
+    ends = sorted(line.get_ydata()[-1] for line in dashed_lines(figure.axes[0]))
+    assert ends == pytest.approx(sorted(run.summary["eval/gap"] for run in runs))
 
 
 def test_the_precision_of_the_caller_does_not_matter(train):

@@ -1,7 +1,6 @@
 """``Finished.model`` and ``export`` give the model that the table has scored."""
 
 import shutil
-import sys
 import tarfile
 from pathlib import Path
 from typing import NamedTuple
@@ -78,12 +77,12 @@ class Normed(nn.Module):
     ],
     ids=lambda fields: "-".join(fields),
 )
-def test_numpy_computes_the_test_loss_from_the_file(fields, lab):
+def test_numpy_computes_the_test_loss_from_the_file(fields, lab, in_another_process):
     run = train(lab, from_model(Normed(), X, Y, test=(X, Y)), **fields)
     variables = {"params": run.model(), **run.model("state")}
     assert_scored(run, Normed().apply(variables, X, train=False))
 
-    del sys.modules["__objects__"]  # as in another process
+    run = in_another_process(run)
     assert jax.tree.structure(run.model()) == jax.tree.structure(variables["params"])
     arrays = exported(lab, run)
     norm = "state['batch_stats']['BatchNorm_0']"
@@ -110,7 +109,9 @@ def line(start=0.0):
     )
 
 
-def test_a_replaced_run_keeps_its_model_in_the_types_of_its_task(lab):
+def test_a_replaced_run_keeps_its_model_in_the_types_of_its_task(
+    lab, in_another_process
+):
     fields = {"optimizer": "sgd(0.01)", "algorithms": ["gradient_allreduce"]}
     first, second = (train(lab, line(start), **fields) for start in (0.0, 1.0))
     assert first.folder == second.folder and first.metrics != second.metrics
@@ -119,7 +120,7 @@ def test_a_replaced_run_keeps_its_model_in_the_types_of_its_task(lab):
     assert second.model().slopes[0].dtype == jnp.bfloat16
     assert second.model("state") is None and second.model("table") is None
 
-    del sys.modules["__objects__"]
+    second = in_another_process(second)
     with pytest.raises(RunError, match="needs the task .*bagua-jax export"):
         second.model()
     assert_scored(second, X @ exported(lab, second)[".slopes[0]"])

@@ -1,7 +1,5 @@
 """A trained model comes with all that a prediction needs."""
 
-import sys
-
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -44,7 +42,7 @@ def partly_free(learning_rate):
     return optax.partition({"w": free, "b": optax.sgd(learning_rate)}, [("w", "b")])
 
 
-def test_a_list_of_layers_comes_without_its_task(lab):
+def test_a_list_of_layers_comes_without_its_task(lab, in_another_process):
     def loss(layers, batch):
         return jnp.mean((batch[0] @ layers[0][0] + layers[0][1] - batch[1]) ** 2)
 
@@ -58,7 +56,7 @@ def test_a_list_of_layers_comes_without_its_task(lab):
     lab.draws = True
     fields = {"optimizer": {"name": partly_free}, "algorithms": ["gradient_allreduce"]}
     (run,) = experiments.run(CONFIG, task=task, output=lab.root, **fields)
-    del sys.modules["__objects__"]
+    run = in_another_process(run)
     [[weights, bias]] = run.model()
     errors = X @ weights + bias - Y
     assert np.mean(errors**2) == pytest.approx(run.summary["eval/loss"], rel=1e-4)

@@ -6,7 +6,7 @@ import functools
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 from tyro.conf import Suppress
 from tyro.constructors import PrimitiveConstructorSpec
@@ -196,6 +196,8 @@ class Run(Conditions):
     )
     # Of a stored run that keeps earlier defaults, the run that its config starts today.
     _asked: "Run | None" = field(default=None, kw_only=True, repr=False, compare=False)
+    # Of a result of ``experiments.run``, the objects that its names stand for.
+    _objects = cast(Mapping[str, object], {})
 
     @property
     def label(self) -> str:
@@ -308,6 +310,12 @@ class Run(Conditions):
         """Return a copy of the run with the folder and key that it has on disk."""
         run = copy.copy(self)
         vars(run).update(folder=folder, key=key)  # replaces the computed properties
+        return run
+
+    def _with_objects(self, objects: Mapping[str, object]) -> "Run":
+        """Return a copy that holds the objects of :mod:`.given_objects`."""
+        run = copy.copy(self)
+        vars(run).update(_objects=objects)
         return run
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple, get_args
 
 from bagua_jax._internal.system.own_code import is_installed, last_own_frame
-from bagua_jax.experiments._config import arithmetic, check_value, paths
+from bagua_jax.experiments._config import arithmetic, check_value, given_objects, paths
 from bagua_jax.experiments._config.strict_yaml import read_call_text
 from bagua_jax.experiments._digests import code
 from bagua_jax.experiments.config.messages import (
@@ -20,7 +20,16 @@ from bagua_jax.experiments.config.messages import (
     unknown,
 )
 
-__all__ = ["bind", "build", "find", "is_own", "read_call", "refusal", "signature"]
+__all__ = [
+    "bind",
+    "build",
+    "find",
+    "is_at_hand",
+    "is_own",
+    "read_call",
+    "refusal",
+    "signature",
+]
 
 
 class _Trust(NamedTuple):
@@ -62,8 +71,13 @@ def is_own(name: str) -> bool:
     return ":" in name.partition("(")[0]
 
 
+def is_at_hand(name: str) -> bool:
+    """Return whether :func:`find` has to import nothing for a ``module:name``."""
+    return name in given_objects.known() or name.partition(":")[0] in sys.modules
+
+
 def find(name: str, registry: Mapping[str, Any], what: str, where: str) -> Any:
-    """Look a name up in a registry, or import it.
+    """Look a name up among the given objects or in a registry, or import it.
 
     Args:
         name: a key of the registry, or a custom ``package.module:attribute``. The
@@ -80,6 +94,8 @@ def find(name: str, registry: Mapping[str, Any], what: str, where: str) -> Any:
         >>> find("numpy:pi", {}, "number", "x") > 3
         True
     """
+    if name in (given := given_objects.known()):
+        return given[name]
     if name in registry:
         return registry[name]
     file, _, function = name.partition(":")
@@ -96,6 +112,12 @@ def find(name: str, registry: Mapping[str, Any], what: str, where: str) -> Any:
         error = unknown(where, name, registry, what)
         raise ConfigError(f"{error} Write your own as package.module:name.")
     module_name, _, attribute = name.partition(":")
+    if module_name == given_objects.NO_MODULE:
+        raise ConfigError(
+            f"{where}: {quote(name)} was an object in a call of experiments.run, and "
+            "this process does not have it. Repeat that call, which reads its finished "
+            "runs; or put the object into a module, and write module:name."
+        )
     if module_name.partition(".")[0] in sys.stdlib_module_names:
         raise ConfigError(  # a config must not call functions such as os:system
             f"{where}: {quote(name)} is in Python's standard library. Name a module "

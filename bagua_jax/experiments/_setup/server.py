@@ -1,7 +1,6 @@
 """Whether a run has a server, and how a cohort sees that run."""
 
 import dataclasses
-import sys
 import warnings
 
 import jax
@@ -21,7 +20,7 @@ def has_server(run: Run) -> bool:
     if run._needs_server or run.participation is None or run._of_fixed_workers:
         return run._needs_server
     name = run.algorithm.name
-    if names.is_own(name) and name.partition(":")[0] not in sys.modules:
+    if names.is_own(name) and not names.is_at_hand(name):
         return True  # a report of a stored run asks, and imports no code for that
     try:
         with warnings.catch_warnings(action="ignore"):

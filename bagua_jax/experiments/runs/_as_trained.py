@@ -1,7 +1,7 @@
 """Get a finished run's task again, and tell if it still is what was trained.
 
 A run names its task and its method. Those names may now mean other objects, as after
-an edit, or after a loop over problems.
+an edit. Only a result of ``experiments.run`` still has the objects of its call.
 """
 
 import contextlib
@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from bagua_jax._internal.patches.numpy_constants import enable_x64
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments._config import Run, names
+from bagua_jax.experiments._config import Run, given_objects, names
 from bagua_jax.experiments._digests import caches, code
 from bagua_jax.experiments._reuse import verdicts
 from bagua_jax.experiments._store import folders, integrity, origin
@@ -61,6 +61,17 @@ def command() -> Iterator[None]:
 
 
 @contextlib.contextmanager
+def with_its_objects(run: Run) -> Iterator[None]:
+    """Let the names of a run stand for the objects that it was given."""
+    if given_objects.are_current(run._objects):
+        yield
+        return
+    # A command remembers tasks and programs by their names, so this needs its own.
+    with given_objects.using(run._objects), code.command():
+        yield
+
+
+@contextlib.contextmanager
 def unchanged(done: Result) -> Iterator[Run]:
     """Yield a run whose config still gives its program and data, in its precision.
 
@@ -74,7 +85,7 @@ def unchanged(done: Result) -> Iterator[Run]:
             "with experiments.load"
         )
     run = done.run.stored_in(place, done.run.key)
-    with _precision_of(run):
+    with with_its_objects(run), _precision_of(run):
         with warnings.catch_warnings(action="ignore"):  # the run has shown them
             verdict = verdicts.judge(run, verdicts.present(run))
         if not verdict.is_same:

@@ -99,13 +99,17 @@ class Finished(NamedTuple):
 
             net.apply({"params": run.model(), **run.model("state")}, x, train=False)
         """
+        from bagua_jax.experiments.runs import _as_trained
         from bagua_jax.experiments.runs._trained import as_dicts
         from bagua_jax.experiments.tasks._modules import with_arrays
 
         parts = ("params", "state", "table") if into is None else ("params",)
         if part not in parts:
             raise unknown("model", part, parts, "part")
-        with names._without_imports(takes_installed=True):
+        with (
+            names._without_imports(takes_installed=True),
+            _as_trained.with_its_objects(self.run),
+        ):
             if into is not None:
                 return with_arrays(into, *map(as_dicts, self._trained.arrays()))
             if part == "table":
@@ -147,7 +151,7 @@ class Finished(NamedTuple):
         from bagua_jax.experiments._setup.data import inputs, partitions
         from bagua_jax.experiments.runs import _as_trained
 
-        with _as_trained.command():
+        with _as_trained.command(), _as_trained.with_its_objects(self.run):
             data = inputs.data_of(self.run)
             _as_trained.require_own_data(self, "clients")
             members = partitions.split(self.run, data)

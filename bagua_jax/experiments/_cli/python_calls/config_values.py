@@ -1,15 +1,13 @@
-"""Write Python objects as a config file would name them.
+"""Turn the arguments of ``experiments.run`` into the values of a config.
 
-An object of the library gets its short name, and any other its ``module:name``. One
-that no module holds, such as a lambda, is put into the module ``__objects__``.
+An object of the library gets its short name. Any other object is passed on as it is,
+under the ``module:name`` of a variable that holds it, or else under a new name.
 """
 
 import dataclasses
 import functools
 import os
-import re
 import sys
-import types
 from collections.abc import Iterator, Mapping, MutableSequence
 from typing import Any, cast
 
@@ -27,28 +25,27 @@ from bagua_jax.entries import Entry
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._cli.python_calls import library_calls
 from bagua_jax.experiments._config import AlgorithmConfig, OptimizerConfig
+from bagua_jax.experiments._config.given_objects import Objects
 from bagua_jax.experiments._config.methods import algorithm_to_dict, optimizer_to_dict
 from bagua_jax.experiments._config.strict_yaml import with_arguments
 from bagua_jax.experiments._setup import optimizers
 from bagua_jax.experiments.config.messages import ConfigError
 
-_NAMELESS = "__objects__"
-
 
 class Writer:
-    """Writes the values of one call, whose nameless objects get different names.
-
-    Args:
-        uses_texts: whether the library's compressors and topologies become texts.
+    """Writes the values of one call, and collects the objects among them.
 
     Attributes:
-        as_texts: the objects that did, by the name that they would otherwise have.
+        objects: the objects that the written names stand for.
+        writes_calls: whether the library's compressors and topologies become calls such
+            as ``topk(0.1)``, so that they have the runs of the command line.
+        as_calls: the objects that did, by the name that they would otherwise have.
     """
 
-    def __init__(self, *, uses_texts: bool = False):
-        self._nameless: dict[str, object] = {}
-        self._uses_texts = uses_texts
-        self.as_texts: dict[str, object] = {}
+    def __init__(self, *, writes_calls: bool = False):
+        self.objects = Objects()
+        self.writes_calls = writes_calls
+        self.as_calls: dict[str, object] = {}
 
     def write(self, value: object) -> Any:
         """Return a value as YAML would give it.
@@ -96,20 +93,17 @@ class Writer:
             case functools.partial(args=()) if _is_a_call(value):
                 arguments = self.write(value.keywords)
                 return with_arguments(self.write(value.func), arguments)
-        return next(_names_of(value), None) or self._name(value)
+        return next(_short_names(value), None) or self._name(value)
 
     def _name(self, thing: object) -> str:
-        stem = name = re.sub(r"\W+", "_", _title(thing))[:60].strip("_") or "object"
-        number = 1
-        while self._nameless.setdefault(name, thing) is not thing:
-            number += 1
-            name = f"{stem}_{number}"
-        module = sys.modules.setdefault(_NAMELESS, types.ModuleType(_NAMELESS))
-        setattr(module, name, thing)
-        if self._uses_texts and (text := library_calls.of(thing)):
-            self.as_texts[f"{_NAMELESS}:{name}"] = thing
-            return text
-        return f"{_NAMELESS}:{name}"
+        for name, held in _variable_names(thing):
+            self.objects[name] = held
+            return name
+        name = self.objects.add_nameless(thing, _title(thing))
+        if self.writes_calls and (call := library_calls.of(thing)):
+            self.as_calls[name] = thing
+            return call
+        return name
 
 
 def _is_of_algorithm(partial: functools.partial) -> bool:
@@ -132,8 +126,8 @@ def _is_a_call(partial: functools.partial) -> bool:
     return all(isinstance(x, int | float | str | None) for x in values)
 
 
-def _names_of(thing: object) -> Iterator[str]:
-    """Yield the names under which a config finds an object, the best first."""
+def _short_names(thing: object) -> Iterator[str]:
+    """Yield the names of an object in the library's registries."""
     for registry in (
         ALGORITHMS,
         {name: entry.factory for name, entry in ALGORITHMS.items()},
@@ -146,11 +140,15 @@ def _names_of(thing: object) -> Iterator[str]:
         optimizers.MASKS,
     ):
         yield from (k for k, x in registry.items() if x is thing and ":" not in k)
+
+
+def _variable_names(thing: object) -> Iterator[tuple[str, object]]:
+    """Yield each ``module:name`` of an object with its value, the best first."""
     for module, name, held in _variables_with(thing):
-        # The registry comes first, and has the last algorithm that was given this name.
+        # A config file would get the last algorithm that was registered by this name.
         entry = ALGORITHMS.get(f"{module}:{name}")
         if entry is None or is_same_function(entry.factory, held):
-            yield f"{module}:{name}"
+            yield f"{module}:{name}", held
 
 
 def _variables_with(thing: object) -> Iterator[tuple[str, str, object]]:

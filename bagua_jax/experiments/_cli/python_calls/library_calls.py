@@ -6,10 +6,8 @@ A text is used only if it builds an equal object, because anybody can choose a n
 import contextlib
 import dataclasses
 import functools
-import re
 import types
-from collections.abc import Mapping
-from pathlib import Path
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -19,8 +17,6 @@ from bagua_jax.compressors import Compressor
 from bagua_jax.experiments._config import ExperimentConfig
 from bagua_jax.experiments._config.strict_yaml import with_arguments
 from bagua_jax.experiments._setup import catalog, own_fields
-from bagua_jax.experiments._store.folders import REPLACED
-from bagua_jax.experiments._store.integrity import CONFIG
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.topologies import Topology
 
@@ -39,30 +35,18 @@ def of(thing: object) -> str | None:
     return None
 
 
-def can_replace(
-    things: Mapping[str, object], config: ExperimentConfig, *, reuse: bool
-) -> bool:
+def fit(things: Iterable[object], config: ExperimentConfig) -> bool:
     """Return whether a config means the same with texts in place of these objects.
 
-    The text of a topology fits any number of workers, and the object only one. And an
-    experiment that version 0.10 began under the objects' names keeps these names, or it
-    would have each run twice.
+    The text of a topology fits any number of workers, and the object only one.
     """
-    sizes = {x.n for x in things.values() if isinstance(x, Topology)}
-    is_varied = config.sweep.keys() & {"workers", "per_node"}
+    sizes = {x.n for x in things if isinstance(x, Topology)}
+    if not sizes:
+        return True
+    is_swept = config.sweep.keys() & {"workers", "per_node"}
     of_entries = map(own_fields.without_imports, config.algorithms)
-    is_varied = is_varied or any("workers" in fields for fields in of_entries)
-    if sizes and (is_varied or sizes != {config.peers}):
-        return False
-    if not things:
-        return True
-    pattern = re.compile(rf"({'|'.join(things)})\b".encode())
-    top = Path(config.output, config.experiment)
-    texts = [path.read_bytes() for path in top.glob(f"*/{CONFIG}")]
-    if not any(map(pattern.search, texts)):
-        return True
-    texts += [path.read_bytes() for path in top.glob(f"{REPLACED}/*/{CONFIG}")]
-    return not (reuse or any(b"# bagua-jax 0.10." in text for text in texts))
+    is_varied = is_swept or any("workers" in fields for fields in of_entries)
+    return not is_varied and sizes == {config.peers}
 
 
 def _of_compressor(codec: Compressor) -> str | None:

@@ -5,10 +5,12 @@ import os
 import sys
 import warnings
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import jax
 
+from bagua_jax._internal.old_versions.runs import object_names
 from bagua_jax._internal.patches.numpy_constants import set_x64
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import _config as configs
@@ -28,7 +30,11 @@ from bagua_jax.experiments._cli.shared.config_flags import (
     further_mistakes,
 )
 from bagua_jax.experiments._cli.sweep import SweepCommand
-from bagua_jax.experiments._config import ExperimentConfig, OptimizerConfig
+from bagua_jax.experiments._config import (
+    ExperimentConfig,
+    OptimizerConfig,
+    given_objects,
+)
 from bagua_jax.experiments._config import keywords as _keywords
 from bagua_jax.experiments._config.files import dump_to_run, load_checked, parse_checked
 from bagua_jax.experiments._config.methods import optimizer_to_dict
@@ -79,7 +85,8 @@ def run(
 
     Returns:
         The runs, in the order of the algorithms and then of the grid. In a sweep a run
-        may have ``summary["diverged"]``.
+        may have ``summary["diverged"]``. They keep the objects of this call, so a later
+        call does not change their ``model``, ``clients`` or ``theory``.
 
     Raises:
         ConfigError: if a field is not valid, or the config needs other processes.
@@ -94,13 +101,16 @@ def run(
         runs = experiments.run("digits", steps=200, algorithms=["bytegrad", my_method])
         params = runs[0].model()
     """
-    with process_state.borrowed(warnings.showwarning), process_state.keeping_settings():
-        writer = config_values.Writer(uses_texts=True)
+    writer = config_values.Writer(writes_calls=True)
+    with (
+        process_state.borrowed(warnings.showwarning),
+        process_state.keeping_settings(),
+        given_objects.using(writer.objects),
+    ):
         command = _command_of(config, fields, figures, draws, writer)
-        if not library_calls.can_replace(
-            writer.as_texts, command.experiment, reuse=reuse
-        ):
-            command = _command_of(config, fields, figures, draws)
+        if not _may_write_calls(writer.as_calls, command.experiment, reuse=reuse):
+            writer.writes_calls = False
+            command = _command_of(config, fields, figures, draws, writer)
         command = dataclasses.replace(command, overwrite=overwrite, reuse=reuse)
         _prepare_jax(command)
         base.forget_traces(command)
@@ -115,7 +125,8 @@ def run(
             raise RunError("\n".join(outcome.failures)) from outcome.cause
         if outcome.status:
             warn("experiments.run: a claim of the config does not hold; see above.")
-        return [finished.read(folders.find(each).folder) for each in outcome.runs]
+        results = [finished.read(folders.find(each).folder) for each in outcome.runs]
+        return [x._replace(run=x.run._with_objects(writer.objects)) for x in results]
 
 
 # --- the command ---
@@ -167,6 +178,16 @@ def _command_of(
     for path in sorted(paths & grid.keys() - {"algorithms"}):
         warn(f"experiments.run: {path} has no effect next to the same field in sweep.")
     return command
+
+
+def _may_write_calls(
+    objects: Mapping[str, object], config: ExperimentConfig, *, reuse: bool
+) -> bool:
+    """Return whether calls such as ``ring`` may stand for these objects, by name."""
+    if not library_calls.fit(objects.values(), config):
+        return False
+    folder = Path(config.output, config.experiment)
+    return not object_names.are_kept(folder, objects, reuse=reuse)
 
 
 def _warn_of_an_unused_optimizer(config: ExperimentConfig) -> None:

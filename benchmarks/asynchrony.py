@@ -211,12 +211,13 @@ def train_together(arguments, config, task, data, worker: int, pace: float) -> N
 
     from bagua_jax import Workers
     from bagua_jax.experiments._step import program
+    from bagua_jax.experiments._step.run_parts import RunParts
     from bagua_jax.experiments._train.asynchronous.worker import Trainer
     from bagua_jax.experiments.tasks.data import Shards
     from benchmarks.network import process
 
     workers = Workers.devices(N)
-    init, step = program.functions(config, task, workers.axis_name)
+    init, step = program.functions(RunParts(config, task), workers.axis_name)
     initial = jax.jit(task.init)(jax.random.key(config.seed))
     initial = jax.tree.map(np.asarray, initial)
     shards = Shards.deal(data, N, config.sharding, config.batch_size, config.seed)

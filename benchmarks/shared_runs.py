@@ -30,6 +30,7 @@ from bagua_jax.experiments import tasks
 from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments._step import federated, program, stepping
 from bagua_jax.experiments._step.federated import at_once
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._train import batched
 from benchmarks.federated_by_hand import RATES
 
@@ -64,8 +65,8 @@ def batches_of_runs() -> None:
         runs = [dataclasses.replace(run, seed=seed) for seed in range(SEEDS)]
         task, data = tasks.with_data(name, 0, n)
         batches = [*map(tasks.Shards.deal(data, n, "iid", size, 0).batch, range(SEEDS))]
-        one = program.build(run, task, workers, batches[0])
-        every = batched.build(runs, task, workers, batches)
+        one = program.build(RunParts(run, task), workers, batches[0])
+        every = batched.build([RunParts(x, task) for x in runs], workers, batches)
         pairs = [
             (milliseconds(one, batches[:1]), milliseconds(every, batches))
             for _ in range(5)
@@ -179,10 +180,12 @@ def seconds_of_step(task: tasks.Task, batch_size: int, *, is_at_once: bool) -> f
     )
     run = catalog.written_out(own.algorithms[0], own)
     source = stepping.source_of(run, task, task.data(0, run.workers))
-    server = federated.server_of(run, task, [source])
+    server = federated.server_of(RunParts(run, task), [source])
     assert server is not None
     workers = Workers.simulate(run.taking)
-    built = program.build(run, task, workers, None, roles=server.cohorts, counts=False)
+    built = program.build(
+        RunParts(run, task), workers, None, roles=server.cohorts, counts=False
+    )
     with mock.patch.object(at_once.AtOnce, "pays", return_value=is_at_once):
         take = server.compile(built)
     begun, taken = time.process_time(), 0

@@ -56,7 +56,7 @@ def measure(name: str, output: str) -> None:
         timed(devices, "largest", last),
         timed(loop, "_gather", votes),
         timed(epochs.Epochs, "take", votes),
-        timed(loop._Loop, "run_from", training),
+        timed(loop, "_take_steps", training),
     ):
         if status := cli.main(["run", *RUNS[name].split(), *flags]):
             sys.exit(status)

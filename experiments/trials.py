@@ -28,6 +28,7 @@ from bagua_jax.experiments._config.participation import require_everyone
 from bagua_jax.experiments._reuse import ancestry, questions
 from bagua_jax.experiments._setup import catalog, optimizers
 from bagua_jax.experiments._step import evaluation, program, stepping
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.step import model_state
 from bagua_jax.experiments._store import integrity
 from bagua_jax.experiments._train import batched, checks, train
@@ -169,11 +170,13 @@ class Trials:
             return batched.with_inputs(run, rate)
 
         def step(state, batch, factor):
-            _, train_step = program.functions(scaled(factor), task, workers.axis_name)
+            _, train_step = program.functions(
+                RunParts(scaled(factor), task), workers.axis_name
+            )
             return train_step(state, batch)[0]
 
         state = ancestry.started(self._common_start(run.seed)[0], scaled(1.0), task)
-        init, _ = program.functions(scaled(1.0), task, workers.axis_name)
+        init, _ = program.functions(RunParts(scaled(1.0), task), workers.axis_name)
         specs = workers.specs(init, jax.eval_shape(task.init, jax.random.key(0)))
         mapped = workers.spmd(step, in_specs=(specs, workers.spec, P()))
         lowered = mapped.lower(state, shards.batch(0), np.float32(1))
@@ -212,7 +215,7 @@ class Trials:
     def _count_traffic(self, run: Run) -> dict[str, Any]:
         params = jax.device_get(seeded.call(self._task.init, jax.random.key(0)))
         batch = self._shards(run).batch(0)
-        text = program.host_text(run, self._task, params, batch)
+        text = program.host_text(RunParts(run, self._task, params))
         facts = program.wire_facts(text, run.algorithm.arguments, params)
         assert facts is not None
         return facts | {

@@ -20,7 +20,7 @@ from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import cli, tasks
 from bagua_jax.experiments._advice.catalog import lists, manual, stored_lists
 from bagua_jax.experiments._store import checkpoint, integrity
-from bagua_jax.experiments._train import loop, progress
+from bagua_jax.experiments._train import loop, progress, trainees
 
 pytestmark = pytest.mark.quick
 
@@ -387,7 +387,7 @@ def test_an_interrupt_explains_how_to_resume(lab, monkeypatch):
     def interrupt(*args, **kwargs):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(loop, "build", interrupt)
+    monkeypatch.setattr(trainees, "build", interrupt)
     status, _, err = lab.run()
     assert status == 1 and "same command continues" in err
 

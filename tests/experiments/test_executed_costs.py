@@ -20,6 +20,7 @@ from bagua_jax.experiments._costs import links, totals
 from bagua_jax.experiments._reports.html import page
 from bagua_jax.experiments._reports.time_and_bytes import clock, traffic
 from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._train import summary
 
 STEPS = 123  # which ends inside of a round
@@ -111,10 +112,10 @@ def executed(run, monkeypatch):
 @pytest.mark.parametrize("case", CASES)
 def test_the_reported_rounds_are_the_steps_that_communicate(case, monkeypatch):
     run = run_of(CASES[case], optimizer={"learning_rate": "cosine(0.1)"})
-    counted = run, tasks.quadratic(), PARAMS
-    total = STEPS * links.work_facts(*counted)[2]
+    parts = RunParts(run, tasks.quadratic(), PARAMS)
+    total = STEPS * links.work_facts(parts)[2]
     rounds = np.full(STEPS, total / STEPS)
-    if found := links.timetable(*counted):
+    if found := links.timetable(parts):
         rounds = np.array([found.kinds[k].work[2] for k in found.table.order[:STEPS]])
     assert rounds.sum() == pytest.approx(total)
     is_busy = executed(run, monkeypatch)
@@ -129,7 +130,7 @@ def test_the_reported_rounds_are_the_steps_that_communicate(case, monkeypatch):
 def test_each_learning_rate_of_a_grid_gets_its_own_rounds():
     for rate, rounds in (0.125, STEPS // 2), (0.0625, STEPS // 4):
         run = run_of("phased_methods:by_rate", optimizer={"learning_rate": rate})
-        share = links.work_facts(run, tasks.quadratic(), PARAMS)[2]
+        share = links.work_facts(RunParts(run, tasks.quadratic(), PARAMS))[2]
         assert STEPS * share == pytest.approx(rounds)
 
 
@@ -137,7 +138,10 @@ def test_a_skipped_exchange_is_paid_for_again():
     counts = summary._counts(0, 8, [{"step": 4, summary.SKIP_METRIC: 1}])
     assert counts == [0, 1, 2, 3, 3, 4, 5, 6]
     run = run_of("local_sgd(local_steps=4)", steps=8)
-    assert 5 * links.work_facts(run, tasks.quadratic(), PARAMS, counts[:5])[2] == 2
+    assert (
+        5 * links.work_facts(RunParts(run, tasks.quadratic(), PARAMS), counts[:5])[2]
+        == 2
+    )
 
 
 def trained(lab, *algorithms, output="runs", **fields):

@@ -17,8 +17,9 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import Workers
 from bagua_jax.experiments._setup.data.feed import Feed
 from bagua_jax.experiments._step import program
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._store import checkpoint
-from bagua_jax.experiments._train import loop
+from bagua_jax.experiments._train import trainees
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.tasks import TASKS
 from bagua_jax.experiments.tasks.data import Shards
@@ -114,14 +115,14 @@ def test_a_non_finite_gradient_or_loss_alone_skips_the_step(lab, monkeypatch, ki
 
 def test_an_update_that_is_not_finite_is_skipped(lab, monkeypatch):
     """Every gradient is finite here, so no worker is reported as the cause."""
-    made = program.catalog.transform
+    made = RunParts.transform
 
-    def overflows(config, axis_name, **options):
+    def overflows(parts, axis_name):
         scale = lambda u: jnp.where(jnp.abs(u) > 1e3, u * 1e38, u)  # noqa: E731
         after = optax.stateless(lambda u, _: jax.tree.map(scale, u))
-        return optax.chain(made(config, axis_name, **options), after)
+        return optax.chain(made(parts, axis_name), after)
 
-    monkeypatch.setattr(program.catalog, "transform", overflows)
+    monkeypatch.setattr(RunParts, "transform", overflows)
     poison(monkeypatch, {6}, value=HUGE)
     status, out, _ = lab.run("--on-nan", "skip")
     assert status == 0 and "step 6 is skipped: the update is not finite, though" in out
@@ -173,10 +174,10 @@ def test_a_replica_that_drifts_is_named():
         return program.Program(workers, state, None, check, None, False)
 
     sound = {"shared": jax.device_put(same, sharding), "own": own}
-    loop._require_equal_replicas(5, made(sound), sound)
+    trainees._require_equal_replicas(5, made(sound), sound)
     state = {"shared": drifted, "own": own}
     with pytest.raises(RunError, match="at step 5: worker 2 differ from the other 3"):
-        loop._require_equal_replicas(5, made(state), state)
+        trainees._require_equal_replicas(5, made(state), state)
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "bool", "key"])
@@ -196,7 +197,9 @@ def test_checksums_tell_the_device_with_another_number(count, dtype, devices):
 
 def test_replicas_are_compared_at_the_configured_interval(lab, monkeypatch):
     seen = []
-    monkeypatch.setattr(loop, "_require_equal_replicas", lambda s, *_: seen.append(s))
+    monkeypatch.setattr(
+        trainees, "_require_equal_replicas", lambda s, *_: seen.append(s)
+    )
     lab.run("--check-replicas-every", "5")
     lab.run("--check-replicas-every", "5", "--where", "simulate")
     assert seen == [5, 10]

@@ -16,6 +16,7 @@ from bagua_jax import Workers, algorithms, experiments
 from bagua_jax._internal.old_versions.runs import checkpoints
 from bagua_jax.experiments import _config as config
 from bagua_jax.experiments._setup import catalog, optimizers
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.step import functions
 from bagua_jax.experiments._store import checkpoint
 
@@ -85,7 +86,7 @@ def test_an_optimizer_trains_in_a_step_of_several_programs(lab, name, field):
 def specs_of(name):
     fields = fields_of(name, "local_sgd") | {"experiment": "e"}
     (run,) = catalog.resolve(config.parse_experiment(fields))
-    init, _ = functions(run, plain.task(), "workers")
+    init, _ = functions(RunParts(run, plain.task()), "workers")
     return Workers.simulate(N).specs(init, START).opt_state[0]
 
 

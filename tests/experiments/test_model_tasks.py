@@ -14,6 +14,7 @@ from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments._step import program
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._store import checkpoint
 from bagua_jax.experiments.config.messages import RunError, describe_exception
 from bagua_jax.experiments.tasks import Data, Task, _checks, _owners, from_model
@@ -64,7 +65,7 @@ def steps_of(task, batches, *, on_devices=False, **fields):
     raw |= {"optimizer": {"learning_rate": 1.0}, "batch_size": 4}
     (run,) = catalog.resolve(config.parse_experiment(raw | fields))
     workers = Workers.devices(n) if on_devices else Workers.simulate(n)
-    init, step = program.functions(run, task, workers.axis_name)
+    init, step = program.functions(RunParts(run, task), workers.axis_name)
     params = task.init(jax.random.key(0))
     step = workers.spmd(step, in_specs=(workers.specs(init, params), workers.spec))
     states = [workers.spmd(init)(params)]

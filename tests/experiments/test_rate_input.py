@@ -14,6 +14,7 @@ from bagua_jax.experiments._setup import catalog, optimizers
 from bagua_jax.experiments._setup.examples import EXAMPLES
 from bagua_jax.experiments._setup.lookup import parameters
 from bagua_jax.experiments._step import devices, program, rate_input, stepping
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.sharing import Grid
 from bagua_jax.experiments.tasks import Data, Task
 
@@ -46,7 +47,9 @@ def run_of(algorithm: Any = "gradient_allreduce", optimizer=f"sgd({RATE})", **fi
 
 
 def places(run, task):
-    return rate_input.places(run, task, stepping.source_of(run, task, DATA).feed)
+    return rate_input.places(
+        RunParts(run, task), stepping.source_of(run, task, DATA).feed
+    )
 
 
 def states(run, task, inputs):
@@ -54,7 +57,7 @@ def states(run, task, inputs):
     source, grid = stepping.source_of(run, task, DATA), Grid(inputs=inputs)
     workers = devices.make_workers(run)
     batch = source.batch(0, workers.own)
-    built = program.build(run, task, workers, batch, counts=False, grid=grid)
+    built = program.build(RunParts(run, task), workers, batch, counts=False, grid=grid)
     take = stepping.choose(built, [source], grid).take
     state, found = built.state, []
     for step in range(run.steps):

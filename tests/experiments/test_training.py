@@ -17,6 +17,7 @@ from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments._setup import catalog, optimizers
 from bagua_jax.experiments._step import program
 from bagua_jax.experiments._step.gradients import gradient
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._train import member, train
 from bagua_jax.experiments.tasks.data import Shards, shard
 
@@ -42,7 +43,7 @@ def resolved(algorithm="gradient_allreduce", optimizer=None, **changes) -> confi
 def trained(run: config.Run) -> program.TrainState:
     """Train a run on simulated workers and return its final state."""
     workers = Workers.simulate(N)
-    init, step = program.functions(run, TASK, workers.axis_name)
+    init, step = program.functions(RunParts(run, TASK), workers.axis_name)
     start = TASK.init(jax.random.key(0))
     state = workers.spmd(init)(start)
     specs = workers.specs(init, start)

@@ -24,6 +24,7 @@ from bagua_jax.experiments._step import (
 )
 from bagua_jax.experiments._step.federated import at_once, epochs
 from bagua_jax.experiments._step.federated import round as rounds
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.training._per_worker import convolutions
 
 pytestmark = pytest.mark.plan
@@ -68,9 +69,9 @@ def lowered_steps(run, patch) -> list:
     patch.setattr(convolutions, "looped", lambda fn, n: fn)  # as on a GPU
     task, data = tasks.with_data(run.task, run.seed, run.workers)
     sources = [stepping.source_of(run, task, data)]
-    server = federated.server_of(run, task, sources)
+    server = federated.server_of(RunParts(run, task), sources)
     workers, roles = devices.make_workers(run), server and server.cohorts
-    built = program.build(run, task, workers, None, roles=roles, counts=False)
+    built = program.build(RunParts(run, task), workers, None, roles=roles, counts=False)
     if server:
         server.compile(built)
     else:

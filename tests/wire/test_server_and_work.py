@@ -14,6 +14,7 @@ from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._costs.links import link_facts, work_facts
 from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._step.run_parts import RunParts
 
 D = 5000
 DENSE, TOP = 4 * D, compressors.topk(0.01)
@@ -26,7 +27,7 @@ def facts(count, algorithm, params=None, **fields):
     raw = {"experiment": "e", "task": "quadratic", "algorithms": [algorithm]} | fields
     parsed = config.parse_experiment(raw)
     run = catalog.written_out(parsed.algorithms[0], parsed)
-    return count(run, tasks.quadratic(), params or jnp.zeros(D))
+    return count(RunParts(run, tasks.quadratic(), params or jnp.zeros(D)))
 
 
 @pytest.fixture

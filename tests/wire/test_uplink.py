@@ -13,6 +13,7 @@ from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._costs.links import link_facts
 from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.primitives import _two_workers
 from bagua_jax.wire._links import Links, Taken, count_links
 
@@ -138,7 +139,7 @@ def test_a_run_records_its_links_without_devices():
     (run,) = catalog.resolve(
         config.parse_experiment(fields | {"algorithms": [algorithm]})
     )
-    facts = link_facts(run, tasks.load(run.task), jnp.zeros(30))
+    facts = link_facts(RunParts(run, tasks.load(run.task), jnp.zeros(30)))
     assert facts["uplink_bytes_per_worker"] == 60 / 2
     assert facts["downlink_bytes_per_worker"] == 120 / 2
     assert facts["warmup_uplink_bytes_per_worker"] == 120

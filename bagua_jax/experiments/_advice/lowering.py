@@ -13,6 +13,7 @@ from bagua_jax.experiments._setup import catalog, own_fields
 from bagua_jax.experiments._setup.data import inputs
 from bagua_jax.experiments._setup.data.feed import feed
 from bagua_jax.experiments._step.program import functions
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     RunError,
@@ -121,7 +122,7 @@ def lower_each(
     )
 
     def lower(run: Run) -> jax.stages.Lowered:
-        init, step = functions(run, task, workers.axis_name)
+        init, step = functions(RunParts(run, task), workers.axis_name)
         in_specs = (workers.specs(init, params), workers.spec)
         state = jax.eval_shape(workers.spmd(init), params)
         # Donate the old state, as a training loop does.

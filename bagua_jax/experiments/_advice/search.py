@@ -38,6 +38,7 @@ from bagua_jax.experiments._step import background, counting
 from bagua_jax.experiments._step.counting import wire_facts
 from bagua_jax.experiments._step.gradients import gradient
 from bagua_jax.experiments._step.program import build
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks import Data, Task
@@ -117,7 +118,7 @@ def _exchanges(run: Run) -> np.ndarray:
         task, steps = inputs.task_of(run), np.arange(1, run.steps + 1)
         params = jax.eval_shape(task.init, jax.random.key(0))
         with accepting_zeros():
-            found = links.timetable(run, task, params)
+            found = links.timetable(RunParts(run, task, params))
         if found:
             sends = np.array([kind.links.uplink != 0 for kind in found.kinds])
             steps = steps[sends[found.table.order[: run.steps]]]
@@ -144,13 +145,14 @@ def counted(task: Task, scale: float = 1.0) -> Count:
     def count(run: Run) -> dict[str, Any]:
         name, options = run.algorithm.name, run.algorithm.arguments
         key = repr((name, options, run.shape, run.on_nan))
+        parts = RunParts(run, task, params)
         if key not in known:
             with accepting_zeros():  # the candidates get `owners` in the end
-                text = counting.host_text(run, task, params)
+                text = counting.host_text(parts)
             known[key] = text, wire_facts(text, options, params) or {}
         text, sent = known[key]
         with accepting_zeros():
-            summary = executed.before_training(sent, text, run, task, params)
+            summary = executed.before_training(sent, text, parts)
         return peer_traffic.flat(peer_traffic.scaled(summary, scale, parameters))
 
     return count

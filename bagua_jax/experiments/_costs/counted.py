@@ -1,6 +1,5 @@
 """Count the costs of a run, before training and for its summary."""
 
-import dataclasses
 import functools
 from collections.abc import Sequence
 from typing import Any
@@ -23,32 +22,19 @@ from bagua_jax.experiments._setup import server as _server
 from bagua_jax.experiments._setup.data.feed import Feed
 from bagua_jax.experiments._step.counting import host_text, wire_facts
 from bagua_jax.experiments._step.federated.roles import Roles, find
-from bagua_jax.experiments._step.needs import model_shapes
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.sharing import Grid
 from bagua_jax.experiments._step.stepping import Source
 from bagua_jax.experiments._store import series
-from bagua_jax.experiments.tasks import Task
 
 
-@dataclasses.dataclass(frozen=True)
 class Costs:
-    """The costs of a run, counted in its algorithm's program; nothing is trained.
+    """The costs of a run, counted in its algorithm's program; nothing is trained."""
 
-    Attributes:
-        run: the run, with the steps of its ancestors.
-        task: its task.
-    """
-
-    run: Run
-    task: Task
-
-    @functools.cached_property
-    def _cohort(self) -> Run:
-        return _server.of_cohort(self.run)
-
-    @functools.cached_property
-    def _params(self) -> Any:
-        return model_shapes(self.run, self.task)
+    def __init__(self, parts: RunParts):
+        self._parts = parts
+        self.run = parts.run
+        self.task = parts.task
 
     def work(self, counts: Sequence[int] | None = None) -> tuple[float | None, ...]:
         """Count a worker's batch gradients, full gradients and rounds in a mean step.
@@ -56,7 +42,7 @@ class Costs:
         ``counts`` are the algorithm's counters in the steps of the mean; by default all
         steps. An unknown number is ``None``, with a warning.
         """
-        return links.work_facts(self._cohort, self.task, self._params, counts)
+        return links.work_facts(self._parts.of_cohort, counts)
 
     def trace(self, *, may_share: bool = True) -> links.Trace:
         """Return the traced step of the algorithm.
@@ -64,26 +50,26 @@ class Costs:
         A shared trace has the bytes of any seed, but not its graphs or own periods.
         """
         make = links.shared_trace if may_share else links.Trace
-        return make(self._cohort, self.task, self._params)
+        return make(self._parts.of_cohort)
 
     def link_parts(self) -> dict[str, Any]:
         """Return the ``link_parts`` that the run's summary will have."""
-        run = building.endless(self.run)
-        facts = links.link_facts(_server.of_cohort(run), self.task, self._params)
-        if _server.has_server(run):
-            facts = server.links(find(run, self.task), self.task, facts)
+        endless = RunParts(building.endless(self.run), self.task)
+        facts = links.link_facts(endless.of_cohort)
+        if _server.has_server(endless.run):
+            facts = server.links(find(endless), self.task, facts)
         return facts["link_parts"]
 
     def warmup_sends_others(self) -> bool:
         """Return whether a step of the warm-up has another uplink than later ones."""
-        facts = links.link_facts(self._cohort, self.task, self._params)
+        facts = links.link_facts(self._parts.of_cohort)
         return (
             facts["warmup_uplink_bytes_per_worker"] != facts["uplink_bytes_per_worker"]
         )
 
     def program(self) -> str | None:
         """Compile the step for host devices; the text has its collectives."""
-        return host_text(self.run, self.task, self._params)
+        return host_text(self._parts)
 
     def of_summary(
         self,
@@ -137,14 +123,14 @@ class Costs:
         roles: Roles | None,
         grid: Grid,
     ) -> dict[str, Any]:
-        traced = self._cohort, self.task, self._params
-        sent = wire_facts(text, run.algorithm.arguments, self._params)
+        cohort = self._parts.of_cohort
+        sent = wire_facts(text, run.algorithm.arguments, cohort.shapes)
         if sent:  # a resumed run has only the rest of the warm-up
             earlier = self.run.steps - run.steps
             sent["warmup_steps"] = max(0, sent["warmup_steps"] - earlier)
         of_method = recorded.links_in(lines)
-        stated = links.link_facts(*traced, of_method) | {"wire": sent}
-        facts = executed.with_timetable(stated, text, *traced, counts)
+        stated = links.link_facts(cohort, of_method) | {"wire": sent}
+        facts = executed.with_timetable(stated, text, cohort, counts)
         sent = facts.pop("wire")
         if roles is None:
             return {"wire": sent} | recorded.applied(facts, of_method, run)
@@ -180,10 +166,8 @@ class Costs:
     def _passes(self, data: Feed) -> np.ndarray | None:
         """Count each client's passes over its samples in a round of local epochs."""
         entry = catalog.entry(self.run.algorithm.name)
-        one, two = (
-            Costs(round_length.with_steps(self.run, entry, steps), self.task).work()[:2]
-            for steps in (1, 2)
-        )
+        runs = (round_length.with_steps(self.run, entry, steps) for steps in (1, 2))
+        one, two = (Costs(RunParts(run, self.task)).work()[:2] for run in runs)
         if None in (*one, *two):
             return None
         last = np.array(one, float)  # batch gradients and full gradients

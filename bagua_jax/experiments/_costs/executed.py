@@ -6,17 +6,14 @@ from typing import Any
 import numpy as np
 
 from bagua_jax import wire
-from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._costs import links, origins, timetable
-from bagua_jax.experiments.tasks import Task
+from bagua_jax.experiments._step.run_parts import RunParts
 
 
 def with_timetable(
     stated: Mapping[str, Any],
     text: str | None,
-    run: Run,
-    task: Task,
-    params: Any,
+    parts: RunParts,
     counts: Sequence[int],
 ) -> dict[str, Any]:
     """Add the costs of each step, and correct the means that do not fit them.
@@ -24,15 +21,13 @@ def with_timetable(
     Args:
         stated: any ``link_facts``, and ``wire_facts`` under the key ``wire``.
         text: the program of the latter.
-        run: the run, with the steps of its ancestors.
-        task: its task.
-        params: parameters of one worker, or their shapes.
+        parts: of the run.
         counts: for each step, the number of updates before it.
     """
     facts = dict(stated)
-    if expected := links.expected(run, task, params, counts):
+    if expected := links.expected(parts, counts):
         facts[origins.KEY] = dict.fromkeys(expected, origins.EXPECTED)
-    found = links.timetable(run, task, params)
+    found = links.timetable(parts)
     if found is None:
         return facts
     order = found.table.order[counts]
@@ -57,8 +52,10 @@ def with_timetable(
         for prefix, share in shares.items():
             facts[f"{prefix}{link}_bytes_per_worker"] = float(share @ sizes)
         if "" in shares:
-            parts = _mean_parts([kind.parts[link] for kind in found.kinds], shares[""])
-            facts["link_parts"] = facts["link_parts"] | {link: parts}
+            mean_parts = _mean_parts(
+                [kind.parts[link] for kind in found.kinds], shares[""]
+            )
+            facts["link_parts"] = facts["link_parts"] | {link: mean_parts}
     if text and (sent := facts["wire"]):
         records = sent["collectives"]
         weights = found.table.executions(text)
@@ -80,13 +77,13 @@ def with_timetable(
 
 
 def before_training(
-    sent: Mapping[str, Any], text: str | None, run: Run, task: Task, params: Any
+    sent: Mapping[str, Any], text: str | None, parts: RunParts
 ) -> dict[str, Any]:
     """Return the traffic between peers that a summary will have, given its means."""
     summary = {"wire": sent}
     if all(x["weight"] >= 1 for x in sent.get("collectives", ())):
         return summary
-    return with_timetable(summary, text, run, task, params, range(run.steps))
+    return with_timetable(summary, text, parts, range(parts.run.steps))
 
 
 def _weighted(records: Sequence[dict[str, Any]], weights: np.ndarray) -> wire.WireCount:

@@ -18,8 +18,8 @@ from bagua_jax.experiments._config import Run, names
 from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._setup import building, catalog
 from bagua_jax.experiments._step import scalars
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments.config.messages import describe_exception
-from bagua_jax.experiments.tasks import Task
 from bagua_jax.wire import _flow, _timetable, _work
 from bagua_jax.wire._links import (
     Links,
@@ -51,17 +51,13 @@ class Counted:
     expected: list[list[str]]  # for each kind, the costs that depend on stated shares
 
 
-def link_facts(
-    run: Run, task: Task, params: Any, recorded: Collection[str] = ()
-) -> dict[str, Any]:
+def link_facts(parts: RunParts, recorded: Collection[str] = ()) -> dict[str, Any]:
     """Count what a worker would send to a server and get back, in bytes per step.
 
     The algorithm is traced, which needs no devices and compiles nothing.
 
     Args:
-        run: the run.
-        task: its task.
-        params: parameters of one worker, or their shapes.
+        parts: of the run.
         recorded: the links that the method has recorded; they need no count.
 
     Returns:
@@ -73,8 +69,9 @@ def link_facts(
     Warns:
         UserWarning: if a value is unknown.
     """
+    run = parts.run
     facts = {}
-    steps = shared_trace(run, task, params).stated
+    steps = shared_trace(parts).stated
     for prefix, step in zip(("", "warmup_"), steps, strict=True):
         facts[f"{prefix}uplink_bytes_per_worker"] = step.links.uplink
         facts[f"{prefix}downlink_bytes_per_worker"] = step.links.downlink
@@ -99,15 +96,15 @@ def link_facts(
     return facts
 
 
-def expected(run: Run, task: Task, params: Any, counts: Sequence[int]) -> list[str]:
+def expected(parts: RunParts, counts: Sequence[int]) -> list[str]:
     """Name the costs that depend on stated shares, because coins or data choose.
 
-    The arguments are those of :func:`link_facts`, and the counts of the run's steps.
+    ``counts`` are the algorithm's counters in the run's steps.
     """
-    if found := timetable(run, task, params):
+    if found := timetable(parts):
         kinds = np.unique(found.table.order[counts])
         return sorted({cost for kind in kinds for cost in found.expected[kind]})
-    trace = shared_trace(run, task, params)
+    trace = shared_trace(parts)
     return trace.expected(Taken(), trace.stated[0])
 
 
@@ -130,18 +127,19 @@ def in_words(parts: Parts | None) -> str:
 
 
 def work_facts(
-    run: Run, task: Task, params: Any, steps: Sequence[int] | None = None
+    parts: RunParts, steps: Sequence[int] | None = None
 ) -> tuple[float | None, ...]:
     """Count a worker's batch gradients, full gradients and rounds in a mean step.
 
     Coins are weighted by their shares, as for bytes. A gradient whose result is not
-    used does not count. The arguments are those of :func:`link_facts`, and ``steps``:
-    the counts of those in the mean, by default all.
+    used does not count. ``steps`` are the counts of the steps in the mean, by default
+    all.
 
     Warns:
         UserWarning: if a value is unknown. It is then ``None``.
     """
-    later, first = shared_trace(run, task, params).stated
+    run = parts.run
+    later, first = shared_trace(parts).stated
     for sentence in later.unknown:
         warning.warn(f"{run.label}: {sentence}")
     steps = steps or range(run.steps)
@@ -150,7 +148,7 @@ def work_facts(
         None if a is None or b is None else a + share * (b - a)
         for a, b in zip(later.work, first.work, strict=True)
     )
-    if not (found := timetable(run, task, params)):
+    if not (found := timetable(parts)):
         return stated
     work = np.array([kind.work for kind in found.kinds], float)
     means = work[found.table.order[steps]].mean(0).tolist()
@@ -160,15 +158,14 @@ def work_facts(
     return executed
 
 
-def timetable(run: Run, task: Task, params: Any) -> Counted | None:
+def timetable(parts: RunParts) -> Counted | None:
     """Find what each step of a run costs; ``None`` if all cost what is stated.
-
-    The arguments are those of :func:`link_facts`.
 
     Warns:
         UserWarning: if the algorithm's counters cannot run alone.
     """
-    trace = shared_trace(run, task, params)
+    run = parts.run
+    trace = shared_trace(parts)
     if run.steps > _MAX_STEPS or not trace.forks:
         return None
     # A user's method may choose its periods by the learning rate, or by its seed.
@@ -176,7 +173,7 @@ def timetable(run: Run, task: Task, params: Any) -> Counted | None:
     key = trace, run.steps, differs and _numbers(run)
     known: dict[Any, Counted | None] = caches.command().timetables
     if key not in known:
-        trace = Trace(run, task, params) if differs else trace
+        trace = Trace(parts) if differs else trace
         known[key] = trace.timetable(run)
     return known[key]
 
@@ -190,9 +187,11 @@ def _numbers(run: Run) -> str:
     return repr((run.algorithm.arguments, run.optimizer, run.steps))
 
 
-def shared_trace(run: Run, task: Task, params: Any) -> "Trace":
+def shared_trace(parts: RunParts) -> "Trace":
     """Trace a run's step, unless another run's trace has the same bytes."""
-    entry, layers = catalog.entry(run.algorithm.name), task.stacks()
+    run = parts.run
+    entry = catalog.entry(run.algorithm.name)
+    layers = parts.task.stacks()
     # A user's method may choose how often it sends by its learning rate.
     free = ("seed",) if names.is_own(run.algorithm.name) else _FREE
     options = {
@@ -200,11 +199,11 @@ def shared_trace(run: Run, task: Task, params: Any) -> "Trace":
         for place, value in scalars.fields_of(run)
         if place[0] == "algorithm" and not any(name in place for name in free)
     }
-    shapes = jax.tree.flatten(_shapes(params))
+    shapes = jax.tree.flatten(_shapes(parts.shapes))
     key = entry.factory, repr((options, run.shape, shapes, layers))
     known: dict[Any, Trace] = caches.command().cost_traces
     if key not in known:
-        known[key] = Trace(run, task, params)
+        known[key] = Trace(parts)
     return known[key]
 
 
@@ -215,18 +214,20 @@ def _shapes(params: Any) -> Any:
 class Trace:
     """The traced step of a run's algorithm."""
 
-    def __init__(self, run: Run, task: Task, params: Any):
+    def __init__(self, parts: RunParts):
+        run = parts.run
+        params = parts.shapes
         workers = Workers.abstract(run.shape)
-        axis, layers = workers.axis_name, task.stacks()
+        axis = workers.axis_name
         own_params = catalog.entry(run.algorithm.name).own_params
 
         def step(x):
-            tx = catalog.transform(run, axis, layers=layers)
             _flow.noted_step(tx, worker_local(x, axis) if own_params else x, axis)
             return ()
 
         mapped = jax.shard_map(step, mesh=workers.mesh, in_specs=P(), out_specs=())
         with warnings.catch_warnings(action="ignore"):  # the run has shown them
+            tx = parts.transform(axis)
             self.jaxpr = jax.make_jaxpr(mapped)(_shapes(params))
         self.axes = dict(zip(workers.axes, workers.shape, strict=True))
         self.numbers = _numbers(run)

@@ -38,6 +38,7 @@ from bagua_jax.experiments._step.federated import (
     require_same_rounds,
 )
 from bagua_jax.experiments._step.program import TrainState, functions, initial_params
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._store import (
     checkpoint,
     folders,
@@ -409,7 +410,7 @@ def _resumed(
     source = ancestor.run
     workers = Workers.simulate(source.shape)
     whole = Before(_counter(source)).whole(source)
-    init, _ = functions(whole, task, workers.axis_name)
+    init, _ = functions(RunParts(whole, task), workers.axis_name)
     initial = initial_params(run, task)
     state = workers.spmd(init)(initial)
     arrays = ancestor.arrays
@@ -517,7 +518,7 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
         return new if old is None else jax.device_put(np.broadcast_to(old, new.shape))
 
     workers = Workers.simulate(server.of_cohort(run).shape)
-    init, _ = functions(run, task, workers.axis_name)
+    init, _ = functions(RunParts(run, task), workers.axis_name)
     return jax.tree.map_with_path(keep_moment, workers.spmd(init)(params))
 
 

@@ -27,7 +27,8 @@ from bagua_jax.experiments._costs import clock
 from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._setup import building, catalog, server
 from bagua_jax.experiments._setup.data import precision
-from bagua_jax.experiments._step import federated, float64, gradients, scalars, stepping
+from bagua_jax.experiments._step import federated, float64, gradients, stepping
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.step import Inputs, functions
 from bagua_jax.experiments._store.traces import LOADER, Trace
 from bagua_jax.experiments.tasks import Data, Task, _fingerprint, _from_loss
@@ -196,14 +197,17 @@ def _of_method(
     declared: list[object] = [entry.placement, _layout(inputs.facts)]
     if run.resume_from:
         declared.append(entry._declared.scaled_by_rate)
-    roles = federated.roles_of(run, task) if server.has_server(run) else None
+    parts = RunParts(run, task)
+    roles = federated.roles_of(parts) if server.has_server(run) else None
     declared += federated.treatment(roles) if roles else []
 
     def build(numbers: Any) -> tuple[Callable[..., Any], Callable[..., Any]]:
-        general = scalars.with_inputs(run, dict(zip(places, numbers, strict=True)))
-        init, step = functions(general, task, _workers(run).axis_name)
+        inputs = dict(zip(places, numbers, strict=True))
+        # With inputs, everything is built inside the trace.
+        general = RunParts(run, task).with_numbers(inputs) if inputs else parts
+        init, step = functions(general, _workers(run).axis_name)
         if roles and run._is_by_rounds:
-            step = federated.one_round(roles, general, task)
+            step = federated.one_round(roles, general.run, task)
         return init, step
 
     built = None if places else build([])  # a factory may compute with JAX's arrays

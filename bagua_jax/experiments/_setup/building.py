@@ -322,11 +322,13 @@ def endless(run: Run) -> Run:
     return dataclasses.replace(run, steps=2**30)
 
 
-def trace_step(run: Run) -> None:
+def trace_step(worker: chain.Chain, algorithm: optax.GradientTransformation) -> None:
     """Trace a step on a vector; if that fails, the task's model decides."""
-    algorithm = relaxation(run, axis_name="workers", turns=MAX_TRACED_STEPS)
+    run = worker.run
+    if "topology" in _argument_kinds(run).values():  # each of its steps is a branch
+        algorithm = relaxation(run, axis_name="workers", turns=MAX_TRACED_STEPS)
     # No chain can see that its optimizer starts each round with a new state.
-    tx = chain_of(run).around(algorithm, is_checked=not run._resets_optimizer)
+    tx = worker.around(algorithm, is_checked=not run._resets_optimizer)
     workers = min(run.peers, run.taking)
     dtype = jnp.result_type(float) if run.compute == "float64" else jnp.float32
 

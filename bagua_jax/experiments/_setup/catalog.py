@@ -27,6 +27,7 @@ from bagua_jax.experiments._setup import (
 )
 from bagua_jax.experiments._setup.algorithm_arguments import late, resolve_algorithm
 from bagua_jax.experiments._setup.building import (
+    chain_of,
     clipped,
     evaluate,
     optimizer,
@@ -192,10 +193,12 @@ def try_out(run: Run) -> None:
         if run._needs_server:
             require_fit_for_a_server(run)
         with averaging._for_a_server(run.label if has_server(run) else ""):
-            transform(run, axis_name="workers")
+            algorithm = relaxation(run, axis_name="workers")
+        chain = chain_of(run)
+        chain.around(algorithm)  # refuses a clipping that does not fit
         _check_optimizer(run)
         optimizer_check.refuse(run)
-        trace_step(run)
+        trace_step(chain, algorithm)
     _warn_if_too_short(run)
 
 

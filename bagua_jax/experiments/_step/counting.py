@@ -19,10 +19,11 @@ from bagua_jax import (
 from bagua_jax._internal import warning
 from bagua_jax._internal.compiling import optimized_text
 from bagua_jax._internal.workarounds import late_devices
-from bagua_jax.experiments._config import Run, own_code
+from bagua_jax.experiments._config import own_code
 from bagua_jax.experiments._setup import building, catalog, server
 from bagua_jax.experiments._step import scalars
 from bagua_jax.experiments._step.devices import MAX_HOST_DEVICES
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.step import functions, model_state
 from bagua_jax.experiments.config.messages import describe_exception
 from bagua_jax.experiments.tasks import Task
@@ -37,16 +38,10 @@ WIRE_METRICS = (
 
 
 @jax.disable_jit(False)
-def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | None:
+def host_text(parts: RunParts) -> str | None:
     """Compile the step of a simulated run for host devices, to count its traffic.
 
     A cheap loss stands in for the task's, which may compile slowly, or only for GPUs.
-
-    Args:
-        run: the run.
-        task: the task to train.
-        initial: initial parameters.
-        batch: is not needed.
 
     Returns:
         Optimized HLO. For more than 256 workers at once: StableHLO for a server's
@@ -55,8 +50,7 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | No
     Warns:
         UserWarning: if the step cannot be compiled so. The result is then ``None``.
     """
-    del batch
-    run = _at_any_rate(run)
+    run = parts.run
     host = _host_devices()
     if max(len(host), MAX_HOST_DEVICES) < run.taking and not server.has_server(run):
         return None
@@ -66,10 +60,10 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | No
         if len(host) < run.taking or (
             server.has_server(run) and jax.process_count() > 1
         ):
-            lowered = _lower(run, task, initial, Workers.abstract(run.taking))
+            lowered = _lower(parts, Workers.abstract(run.taking))
             return lowered.as_text(debug_info=True)
         workers = Workers.devices(server.of_cohort(run).shape, devices=host)
-        lowered = _lower(run, task, initial, workers)
+        lowered = _lower(parts, workers)
         # It never runs, and its machine code does not affect its collectives.
         options = {"xla_backend_optimization_level": 0}
         if jax.__version_info__ < (0, 11):  # later versions lack the quicker emitters
@@ -84,27 +78,30 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | No
         return None
 
 
-def _at_any_rate(run: Run) -> Run:
+def _at_any_rate(parts: RunParts) -> RunParts:
     """Fix a constant learning rate, so that the next one needs no new compilation.
 
     It does not change the messages of the library's algorithms and optimizers. Several
     rates stay, because an algorithm may compare them; but not with its outer rate.
     """
+    run = parts.run
     if own_code.has_own_code(run.identity | {"task": ""}):
-        return run
+        return parts
     rates = {k: x for k, x in scalars.of(run).items() if "learning_rate" in k}
     rates = {place: x for place, x in rates.items() if "outer_optimizer" not in place}
     if not catalog.uses_optimizer(run.algorithm):
         rates = {place: x for place, x in rates.items() if place[0] != "optimizer"}
     if len({*rates.values()}) != 1 or any(k[-1] != "learning_rate" for k in rates):
-        return run
-    run, _ = building.evaluate(run)
-    return scalars.with_inputs(run, dict.fromkeys(rates, _ANY_RATE))
+        return parts
+    return parts.with_numbers(dict.fromkeys(rates, _ANY_RATE))
 
 
-def _lower(run: Run, task: Task, initial: Any, workers: Workers) -> jax.stages.Lowered:
+def _lower(parts: RunParts, workers: Workers) -> jax.stages.Lowered:
+    run = parts.run
+    initial = parts.shapes
     axis = workers.axis_name
-    init, step = functions(server.of_cohort(run), _stand_in(task), axis)
+    counted = _at_any_rate(parts.of_cohort).with_task(_stand_in(parts.task))
+    init, step = functions(counted, axis)
 
     def mean(tree):
         return worker_local(

@@ -25,12 +25,13 @@ from bagua_jax._internal.jaxprs import seeded
 from bagua_jax.experimental import programs
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._config.timeline import CLOCK_METRICS
-from bagua_jax.experiments._setup import building, catalog, server
+from bagua_jax.experiments._setup import catalog, server
 from bagua_jax.experiments._step import background, float64, scalars
 from bagua_jax.experiments._step.counting import WIRE_METRICS, host_text
 from bagua_jax.experiments._step.counting import warmup_steps as warmup_steps
 from bagua_jax.experiments._step.counting import wire_facts as wire_facts
 from bagua_jax.experiments._step.gradients import gradient as gradient
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.sharing import BoundStep, Grid
 from bagua_jax.experiments._step.step import TrainState, functions
 from bagua_jax.experiments.config.messages import ConfigError
@@ -112,8 +113,7 @@ def _on_host(fn: Callable[..., Any], *arrays: jax.Array) -> jax.Array:
 
 
 def build(
-    run: Run,
-    task: Task,
+    parts: RunParts,
     workers: Workers,
     batch: Any,
     *,
@@ -128,8 +128,7 @@ def build(
     that it would have.
 
     Args:
-        run: the run.
-        task: the task to train.
+        parts: of the run.
         workers: the workers.
         batch: one batch of this process, with leaves [local workers, batch size, ...].
         roles: for a run with a server. The workers are then one cohort.
@@ -141,9 +140,10 @@ def build(
         ConfigError: if ``overlap`` is set and the devices are not CPUs, or if
             ``background`` cannot be used.
     """
+    run = parts.run
     stacked = catalog.entry(run.algorithm.name).own_params
     is_in_background = background.applies_to(run)
-    initial = initial_params(run, task)
+    initial = initial_params(run, parts.task)
     grid = grid if grid and grid.places else Grid()
     numbers = [grid.numbers(run)] if grid.places else []
 
@@ -153,9 +153,9 @@ def build(
     args = initial, *numbers
     init, mapped, checksums = grid.once(
         "functions",
-        lambda: over_workers(run, task, workers, roles, grid.places, args, donate),
+        lambda: over_workers(parts, workers, roles, grid.places, args, donate),
     )
-    text = host_text(run, task, initial) if counts and workers.mesh is None else None
+    text = host_text(parts) if counts and workers.mesh is None else None
     state = init(*args)
     if roles is not None or workers.mesh is None:  # the caller compiles it
         return Program(workers, state, bound(mapped), checksums, text, stacked)
@@ -168,12 +168,12 @@ def build(
     args = state, workers.stack(batch), *numbers
     step = grid.compile_step(mapped, args, mesh.devices.flat)
     # With several workers on a device, the compiled step has the bytes of a device.
-    on_hosts = functools.partial(host_text, run, task, initial)
+    on_hosts = functools.partial(host_text, parts)
     text = grid.once("text", on_hosts if workers.per_device > 1 else step.as_text)
     if is_in_background:
-        state, step, checksums = _in_background(workers, run, task, initial, state)
+        state, step, checksums = _in_background(workers, parts, initial, state)
     elif run.overlap:
-        step = _split_step_for_overlap(workers, run, task, initial)
+        step = _split_step_for_overlap(workers, parts, initial)
         step(state, workers.stack(batch))  # compile before steps are timed
     elif debugging.is_on():
         step = mapped
@@ -181,8 +181,7 @@ def build(
 
 
 def over_workers(
-    run: Run,
-    task: Task,
+    parts: RunParts,
     workers: Workers,
     roles: Cohorts | None,
     places: Sequence[scalars.Place],
@@ -197,8 +196,7 @@ def over_workers(
 
     def with_numbers(numbers):
         inputs = dict(zip(places, numbers, strict=True))
-        own = scalars.with_inputs(building.evaluate(run)[0], inputs)
-        return functions(own, task, workers.axis_name)
+        return functions(parts.with_numbers(inputs), workers.axis_name)
 
     def init_run(params, numbers):
         return with_numbers(numbers)[0](params)
@@ -207,11 +205,13 @@ def over_workers(
         return with_numbers(numbers)[1](state, batch)
 
     more = [P()] * (len(args) - 1)
+    if more and not any(map(parts.reaches_algorithm, places)):
+        parts.algorithm(workers.axis_name)  # outside of the traces, which share it
     if more:
         init = init_run
         step = step_run
     else:
-        init, step = functions(run, task, workers.axis_name)
+        init, step = functions(parts, workers.axis_name)
     if roles is not None:
         return roles.init(workers, init), roles.step(workers, step, *more), None
     specs = workers.specs(init, *args)
@@ -226,11 +226,11 @@ def initial_params(run: Run, task: Task) -> Any:
     return float64.cast(run, jax.device_get(made))
 
 
-def _in_background(workers: Workers, run: Run, task: Task, initial: Any, state: Any):
-    init, step = functions(run, task, workers.axis_name, exchanges=False)
+def _in_background(workers: Workers, parts: RunParts, initial: Any, state: Any):
+    init, step = functions(parts, workers.axis_name, exchanges=False)
     specs = workers.specs(init, initial)
     train = workers.spmd(step, in_specs=(specs, workers.spec))
-    algorithm = catalog.relaxation(run, workers.axis_name, None, task.stacks())
+    algorithm = parts.algorithm(workers.axis_name)
     steps = background.Background(algorithm, workers, initial)
     checksums = replica_checksums(workers, specs)
     return (
@@ -240,7 +240,7 @@ def _in_background(workers: Workers, run: Run, task: Task, initial: Any, state: 
     )
 
 
-def _split_step_for_overlap(workers: Workers, run: Run, task: Task, initial: Any):
+def _split_step_for_overlap(workers: Workers, parts: RunParts, initial: Any):
     platform = jax.default_backend()
     if platform != "cpu":
         raise ConfigError(
@@ -248,7 +248,7 @@ def _split_step_for_overlap(workers: Workers, run: Run, task: Task, initial: Any
             "platform XLA can overlap exchanges inside one program: see "
             "docs/overlap.md."
         )
-    init, step = functions(run, task, workers.axis_name)
+    init, step = functions(parts, workers.axis_name)
     specs = workers.specs(init, initial)
     return programs.split(workers, step, in_specs=(specs, workers.spec))
 

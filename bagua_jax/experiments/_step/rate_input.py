@@ -18,13 +18,13 @@ from bagua_jax import processes
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import kinds
-from bagua_jax.experiments._config import Run, own_code
+from bagua_jax.experiments._config import own_code
 from bagua_jax.experiments._jobs import recovery
-from bagua_jax.experiments._setup import building, catalog, optimizers
+from bagua_jax.experiments._setup import catalog, optimizers
 from bagua_jax.experiments._setup.data.feed import Feed
 from bagua_jax.experiments._step import gradients, scalars, sharing
-from bagua_jax.experiments._step.needs import AXIS, model_shapes
-from bagua_jax.experiments.tasks import Task
+from bagua_jax.experiments._step.needs import AXIS
+from bagua_jax.experiments._step.run_parts import RunParts
 
 _SUMS = kinds.CONTRACTIONS | kinds.PSUMS | {"add", "add_any", "scatter-add", "sub"}
 _PASSING = (kinds.COPIES | kinds.RESHAPES | kinds.SLICES).union(
@@ -33,8 +33,9 @@ _PASSING = (kinds.COPIES | kinds.RESHAPES | kinds.SLICES).union(
 _CONSTANT, _COMPUTED, _SELECTED = range(3)  # the marks of arrays
 
 
-def places(run: Run, task: Task, data: Feed) -> list[scalars.Place]:
+def places(parts: RunParts, data: Feed) -> list[scalars.Place]:
     """Return the place of a run's rate, or none if it must be a constant."""
+    run = parts.run
     # On accelerators, a constant can become part of a matrix product.
     is_alone = processes.count() == 1 and not recovery.current()
     if jax.default_backend() != "cpu" or not is_alone or sharing.obstacle(run):
@@ -45,8 +46,7 @@ def places(run: Run, task: Task, data: Feed) -> list[scalars.Place]:
     place = "optimizer" if has_optimizer else "algorithm", "learning_rate"
     if scalars.of(run).get(place, 1) == 1:  # a schedule, or a product that is removed
         return []
-    params = model_shapes(run, task)
-    if any(x.dtype.itemsize < 4 for x in jax.tree.leaves(params)):
+    if any(x.dtype.itemsize < 4 for x in jax.tree.leaves(parts.shapes)):
         return []  # an input would be rounded twice
 
     declared = catalog.entry(run.algorithm.name)._declared
@@ -55,27 +55,27 @@ def places(run: Run, task: Task, data: Feed) -> list[scalars.Place]:
     elif "learning_rate" in declared.takes:  # it computes with the optimizer's rate
         is_exact = False
     elif run.optimizer.name == "sgd" and not run.optimizer.given().get("momentum"):
-        is_exact = _gradient_is_a_sum(run, task, params, data)
+        is_exact = _gradient_is_a_sum(parts, data)
     else:
         is_exact = run.optimizer.name in optimizers.RATE_IS_LAST
     return [place] if is_exact else []
 
 
-def _gradient_is_a_sum(run: Run, task: Task, params: Any, data: Feed) -> bool:
+def _gradient_is_a_sum(parts: RunParts, data: Feed) -> bool:
     """Return whether plain SGD gets multiples of sums, and so no selected values."""
+    run = parts.run
+    task = parts.task
     workers = min(run.peers, run.taking)
     if run.on_nan == "skip" or workers == 1:
         return False
-    run, _ = building.evaluate(run)
+    chain = parts.chain
+    algorithm = parts.algorithm(AXIS) if chain.placement == "gradient" else None
 
     def before_optimizer(params: Any, batch: Any) -> Any:
         compute = gradients.stateful_gradient(run, task, jax.value_and_grad)
         _, grads, _ = compute(params, batch, gradients.initial_state(task, 0), 0)
-        chain = building.chain_of(run, task.stacks())
-        if chain.placement != "gradient":
+        if algorithm is None:
             return chain.prepare(grads)
-        turns = building.MAX_TRACED_STEPS
-        algorithm = building.relaxation(run, AXIS, turns, task.stacks())
         tx = dataclasses.replace(chain, optimizer=optax.identity()).around(algorithm)
         return tx.update(grads, tx.init(params), params, **extra_args(lambda x: x))[0]
 
@@ -83,7 +83,7 @@ def _gradient_is_a_sum(run: Run, task: Task, params: Any, data: Feed) -> bool:
     trace = jax.make_jaxpr(before_optimizer, axis_env=[(AXIS, workers)])
     try:
         with warnings.catch_warnings(action="ignore"):  # the training shows them
-            traced = trace(params, batch)
+            traced = trace(parts.shapes, batch)
     except Exception:  # the training shows it too, with the user's line
         return False
     inputs = [_COMPUTED] * len(traced.in_avals)

@@ -21,8 +21,8 @@ from bagua_jax.compressors import numerics
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup import building, catalog
 from bagua_jax.experiments._step import float64, gradients, reports
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.tasks import Task
 from bagua_jax.primitives import AxisName
 from bagua_jax.training.guards import SkipNotFiniteState
 
@@ -76,13 +76,12 @@ class Turn(NamedTuple):
 
 
 def functions(
-    run: Run, task: Task, axis_name: AxisName, *, exchanges: bool = True
+    parts: RunParts, axis_name: AxisName, *, exchanges: bool = True
 ) -> tuple[Callable[..., Any], Callable[..., tuple[Any, jax.Array]]]:
     """Make the functions that initialize a worker and take one step.
 
     Args:
-        run: the run.
-        task: the task to train.
+        parts: of the run.
         axis_name: axis of the workers.
         exchanges: if false, a weight-side algorithm is left out.
 
@@ -96,14 +95,17 @@ def functions(
     Raises:
         ConfigError: if ``on_nan`` is "drop".
     """
+    run = parts.run
+    task = parts.task
     if run.on_nan == "drop":
         raise ConfigError(
             "on_nan: drop works only with `bagua-jax async --exchange pairs` or "
             "`islands`; here every step needs all workers. Use stop or skip."
         )
-    tx = catalog.transform(run, axis_name, layers=task.stacks())
-    if not exchanges:
-        tx = building.chain_of(run, task.stacks()).around(optax.identity())
+    if exchanges:
+        tx = parts.transform(axis_name)
+    else:
+        tx = parts.chain.around(optax.identity())
     skips = run.on_nan == "skip"
     if skips:
         tx = skip_not_finite(tx, axis_name)  # train() counts skipped steps
@@ -127,8 +129,8 @@ def functions(
     def step(state, batch):
         differentiate = functools.partial(value_and_grad, axis_name=axis_name)
         compute, compute_whole = (
-            gradients.stateful_gradient(run, task, differentiate, weighed, parts=parts)
-            for parts in (run.accumulate, 1)
+            gradients.stateful_gradient(run, task, differentiate, weighed, parts=count)
+            for count in (run.accumulate, 1)
         )
         batch, whole, facts = batch if isinstance(batch, Inputs) else Inputs(batch)
         whole = batch if whole is None else whole

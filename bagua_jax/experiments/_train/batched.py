@@ -32,6 +32,7 @@ from bagua_jax.experiments._step.program import (
     initial_params,
     over_workers,
 )
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.scalars import kind as kind
 from bagua_jax.experiments._step.scalars import with_inputs as with_inputs
 from bagua_jax.experiments._step.sharing import Grid
@@ -120,8 +121,7 @@ def splits(
 
 
 def build(
-    runs: Sequence[Run],
-    task: Task,
+    of_runs: Sequence[RunParts],
     workers: Workers,
     batches: Sequence[Any],
     *,
@@ -132,8 +132,7 @@ def build(
     """Make one program of several runs with the same :func:`kind`.
 
     Args:
-        runs: the runs.
-        task: the task to train.
+        of_runs: the parts of each run, with one task.
         workers: simulated workers.
         batches: one batch per run, with leaves [workers, batch size, ...].
         roles: for runs with a server. The workers are then one cohort.
@@ -145,7 +144,11 @@ def build(
         Exception: if the algorithm needs the concrete value of an argument that is
             traced here, for example to check its range.
     """
-    run, listed = runs[0], [*map(scalars.of, runs)]
+    parts = of_runs[0]
+    run = parts.run
+    task = parts.task
+    runs = [own.run for own in of_runs]
+    listed = [*map(scalars.of, runs)]
     grid = grid or Grid(runs)
     has_keys = is_stateful(task) or "seed" in needs_of(run, task).reads
     differ = [x for x in grid.places if has_keys or x != scalars.SEED]
@@ -160,7 +163,7 @@ def build(
     args = initial[0], numbers[0]
     start, step, _ = grid.once(
         "batched functions",
-        lambda: over_workers(run, task, workers, roles, differ, args),
+        lambda: over_workers(parts, workers, roles, differ, args),
     )
     batch, batch_axes = batches[0], cast(Any, 0)
     if roles is not None:  # the rounds of all runs end together
@@ -186,7 +189,7 @@ def build(
         state = jax.tree.map(lambda is_own, x: x[back] if is_own else x, own, state)
         return state, reports[:, *back]
 
-    text = grid.once("text", lambda: host_text(run, task, initial[0]))
+    text = grid.once("text", lambda: host_text(parts))
     stacked = catalog.entry(run.algorithm.name).own_params
     program = Program(workers, states[0], step, None, text, stacked, own)
     seeds = [run.seed for run in runs]

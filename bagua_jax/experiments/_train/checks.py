@@ -23,6 +23,7 @@ from bagua_jax.experiments._setup.data import inputs
 from bagua_jax.experiments._setup.data.feed import Feed, feed
 from bagua_jax.experiments._step import background, federated, float64, gradients
 from bagua_jax.experiments._step.needs import needs_of, require_no_facts
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.step import takes_local_steps
 from bagua_jax.experiments._train import batched
 from bagua_jax.experiments.config.messages import (
@@ -149,7 +150,7 @@ def _list_links(runs: Sequence[Run], task: Task, say: Callable[[str], None]) -> 
     said = set()
     for run in {(run.label, batched.kind(run)): run for run in runs}.values():
         with float64.if_asked(run), warnings.catch_warnings(action="ignore"):
-            parts = Costs(run, task).link_parts()  # the run will warn
+            parts = Costs(RunParts(run, task)).link_parts()  # the run will warn
             records = needs_of(run, task).records
         lines = [
             f"  {link}: {recorded.PART} during the run"
@@ -222,7 +223,9 @@ def warn_of_the_length(config: Conditions, runs: Sequence[Run], task: Task) -> N
         return
     for run in runs:
         with warnings.catch_warnings(action="ignore"):  # the summary names unknowns
-            batches, wholes, rounds = Costs(building.endless(run), task).work()
+            batches, wholes, rounds = Costs(
+                RunParts(building.endless(run), task)
+            ).work()
         if config.epochs and batches is not None and wholes is not None:
             passes = wholes * run.steps * run.taking / run.workers
             passes += batches * config.epochs

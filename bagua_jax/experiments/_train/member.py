@@ -1,11 +1,12 @@
 """One run in training: its data, records and checkpoints."""
 
 import contextlib
+import functools
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from jax.sharding import Mesh
@@ -20,6 +21,7 @@ from bagua_jax.experiments._reuse import ancestry
 from bagua_jax.experiments._step import evaluation, reports, stepping
 from bagua_jax.experiments._step.federated import Population
 from bagua_jax.experiments._step.program import Program
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.sharing import Grid
 from bagua_jax.experiments._step.step import model_state
 from bagua_jax.experiments._store import checkpoint, client_results, encodings
@@ -49,16 +51,37 @@ class _InvalidBytes(RunError):
     """A method has recorded bytes that no message can have."""
 
 
+class Group(NamedTuple):
+    """Steps that are recorded together.
+
+    Attributes:
+        step: the last of them.
+        reports: [steps, workers, runs, numbers].
+        agreed: the seconds that they took, and the two votes of ``recovery``. Each is
+            the maximum over all processes.
+        is_evaluated: whether the model is tested after them.
+        is_saved: whether a checkpoint follows.
+    """
+
+    step: int
+    reports: np.ndarray
+    agreed: tuple[float, float, float]
+    is_evaluated: bool
+    is_saved: bool
+
+
 class Member:
     """One of the runs that a program trains, with the files that it writes.
 
     Args:
         run: the run.
+        task: its task.
         data: data of the task.
         folder: folder of the run.
         grid: the runs of a sweep with which it shares its program.
 
     Attributes:
+        parts: what is built from the run and its task.
         end: ``None`` during training; afterwards the run's summary with its
             :attr:`marks`, or the error that ended the run. Only the first process has
             the summary.
@@ -68,7 +91,7 @@ class Member:
     """
 
     def __init__(
-        self, run: Run, data: Data, folder: RunFolder, grid: Grid | None = None
+        self, run: Run, task: Task, data: Data, folder: RunFolder, grid: Grid | None
     ):
         self.grid = grid or Grid()
         self.run, self.folder, self.data = run, folder, data
@@ -76,12 +99,12 @@ class Member:
         self.saved_step = 0
         self.seconds = {"steps": 0.0, "evaluation": 0.0, "saving": 0.0}
         self._ancestor, self.before = ancestry.begin(run)
+        self.parts = RunParts(self.before.whole(run), task)
         self.end: tuple[dict[str, Any], dict[str, Mark]] | RunError | None = None
         self._marks: dict[str, Mark] = {}
         self._undefined: set[str] = set()
         self._by_client = ByClient(clients_of(data))
         self._tracker_error: Exception | None = None
-        self._source: stepping.Source | None = None
         if processes.is_first():
             encodings.record(run, data)
 
@@ -89,15 +112,25 @@ class Member:
     def _checkpoint_folder(self) -> Path:
         return self.folder.path / "checkpoints"
 
-    def source(self, task: Task) -> stepping.Source:
-        """Return the batches of the run, after those of its ancestors."""
-        if self._source is None:
-            self._source = stepping.source_of(self.run, task, self.data, *self.before)
-        return self._source
+    @functools.cached_property
+    def source(self) -> stepping.Source:
+        """The batches of the run, after those of its ancestors."""
+        return stepping.source_of(self.run, self.parts.task, self.data, *self.before)
 
-    def restore(self, task: Task, state: Any) -> tuple[int, Any]:
+    def join(
+        self,
+        program: Program,
+        judge: Callable[..., dict],
+        population: Population | None,
+    ) -> None:
+        """Take the program that trains the run, its evaluation, and its clients."""
+        self._program = program._replace(state=None)  # a step overwrites the state
+        self._judge = judge
+        self.population = population
+
+    def restore(self, state: Any) -> tuple[int, Any]:
         """Return the step and state of the newest checkpoint or in-memory copy."""
-        self._task, clients = task, self.population
+        clients = self.population
         if clients:
             clients.begin(state)
         start, state, self._marks = checkpoint.restore(
@@ -116,7 +149,7 @@ class Member:
             start, state, self._marks = found
         if (ancestor := self._ancestor) and not start:
             state = ancestry.convert(
-                ancestor, self.run, task, state, self.before, clients
+                ancestor, self.run, self.parts.task, state, self.before, clients
             )
             self.folder.say(
                 f"starts from step {ancestor.step} of {ancestor.folder}, which was "
@@ -135,13 +168,17 @@ class Member:
     def _migration(self, step: int) -> Callable[..., checkpoint.Arrays] | None:
         return ancestry.to_todays_units(self.run, step, self.before.steps)
 
-    def open(self, files: contextlib.ExitStack) -> None:
-        """Open the metrics and timing files, to append from the checkpoint's step."""
+    def open(self, files: contextlib.ExitStack, start: int, state: Any) -> None:
+        """Open the records to append after ``start``; evaluate a new run's model."""
         self._journals = files.enter_context(self.folder.journals(self._marks))
         before = self._journals[METRICS].reread() if processes.is_first() else []
         self._log_to_trackers = files.enter_context(self._tracking(before))
         losses = (line["train/loss"] for line in before if "train/loss" in line)
         self._first_loss = processes.from_first(lambda: next(losses, None))
+        if start:
+            self.folder.say(f"continues after {self.run._unit} {start}")
+        else:
+            self.write([{"step": 0} | self._evaluate(state)])
 
     @contextlib.contextmanager
     def _tracking(self, before: list[dict[str, Any]]) -> Iterator[Log]:
@@ -173,7 +210,7 @@ class Member:
             except Exception as error:  # the loop saves first
                 self._tracker_error = error
 
-    def end_if_a_tracker_asks(self) -> None:
+    def _end_if_a_tracker_asks(self) -> None:
         """End the run in all processes, if a tracker has raised an error to stop it."""
         if not _may_stop(self.run):
             return
@@ -185,37 +222,31 @@ class Member:
             )
             self.end.__cause__ = error
 
-    def model(self, program: Program, state: Any) -> tuple[Any, Any]:
+    def _model(self, state: Any) -> tuple[Any, Any]:
         """Return the parameters and the workers' model states to evaluate."""
         if self.population is None:
             return evaluation.judged_params(state), model_state(state)
         params, model = self.population.model(state)  # the server is the only worker
-        if not program.stacked:
+        if not self._program.stacked:
             params = evaluation.judged_params(state.cohort)
         return params, model
 
-    def evaluate(
-        self,
-        program: Program,
-        judge: Callable[..., dict],
-        params: Any,
-        state: Any,
-        loss: float = 0.0,
-    ) -> dict[str, float | None]:
-        """Test what :meth:`model` returns; raise ``Diverged`` if that is not finite.
+    def _evaluate(self, state: Any, loss: float = 0.0) -> dict[str, float | None]:
+        """Test the model of a state; raise ``Diverged`` if it is not finite.
 
         ``loss`` is the latest training loss.
         """
+        params, model = self._model(state)
         is_rising = loss > _RISING_RATIO * abs(self._first_loss or 0)
         # A server has the only model.
         each_worker = self.run.eval_workers and self.population is None
-        options = {"stacked": program.stacked, "each_worker": each_worker}
+        options = {"stacked": self._program.stacked, "each_worker": each_worker}
         with self._timed("evaluation"):
             found = evaluation.measure(
-                judge,
+                self._judge,
                 params,
                 self.data.test,
-                state,
+                model,
                 is_rising=is_rising,
                 loss=loss,
                 by_client=self._by_client,
@@ -237,35 +268,38 @@ class Member:
         yield
         self.seconds[phase] += time.perf_counter() - begun
 
-    def digest(
-        self,
-        program: Program,
-        judge: Callable[..., dict],
-        step: int,
-        table: np.ndarray,
-        model: Any,
-        stretch: Mapping[str, Any],
-        state: Any = None,
-    ) -> dict[str, Any]:
-        """Record the results of a group of steps, and end the run if it has diverged.
+    def record(self, group: Group, row: int, state: Any) -> dict[str, Any]:
+        """Record a group of steps, and evaluate and save as it says.
+
+        The run ends if it has diverged, or if a tracker stops it.
 
         Args:
-            program: the program that took the steps.
-            judge: the task's ``evaluate``, compiled.
-            step: the last step of the group.
-            table: the reports of each worker, [steps, workers, numbers].
-            model: parameters to evaluate, or ``None``.
-            stretch: the number of steps in the group, and the seconds they took.
-            state: the workers' model states, if the task has one.
+            group: the steps.
+            row: the place of the run in their reports.
+            state: the state after them.
 
         Returns:
             The last record, or an empty dict if the run has ended.
         """
+        newest = self._write_steps(group, row, state)
+        if self.end:
+            return {}
+        self._end_if_a_tracker_asks()
+        if self.end or group.is_saved:
+            self.save(group.step, state)
+        return {} if self.end else newest
+
+    def _write_steps(self, group: Group, row: int, state: Any) -> dict[str, Any]:
+        step = group.step
+        table = group.reports[:, :, row]
+        workers = self._program.workers
+        # Divide the measured time equally among the runs that share the program.
+        seconds = group.agreed[0] / group.reports.shape[2]
         records, end = [], None
-        numbers = reports.unpack(table, self.source(self._task).needs.records)
+        numbers = reports.unpack(table, self.source.needs.records)
         losses = numbers[reports.LOSS]
         links = [name for name in reports.LINKS if name in numbers]
-        self.seconds["steps"] += stretch["seconds"]
+        self.seconds["steps"] += seconds
         try:
             # Rows are contiguous, so that a mean does not depend on the group's length.
             with np.errstate(invalid="ignore", over="ignore"):
@@ -275,31 +309,31 @@ class Member:
             for i, taken in enumerate(range(step + 1 - len(table), step + 1)):
                 if are_skipped[i]:
                     of_step = {name: x[i] for name, x in numbers.items()}
-                    records.append(self._skipped(program.workers, taken, of_step))
+                    records.append(self._skipped(workers, taken, of_step))
                     records[-1] |= reports.bytes_of_skipped(of_step)
                 else:
-                    self._require_bounded(program.workers, taken, losses[i], means[i])
+                    self._require_bounded(workers, taken, losses[i], means[i])
                     for name in links:
                         sizes = numbers[name][i]
-                        self._require_bytes(program.workers, taken, name, sizes)
+                        self._require_bytes(workers, taken, name, sizes)
                     records.append({"step": taken, "train/loss": means[i]})
                     records[-1] |= further[i]
                 if self._first_loss is None:
                     self._first_loss = records[-1].get("train/loss")
-            if model is not None:
+            if group.is_evaluated:
                 beat("evaluating", self.run.label, step)
-                records[-1] |= self.evaluate(program, judge, model, state, means[-1])
+                records[-1] |= self._evaluate(state, means[-1])
                 if step == self.run.steps and processes.is_first():
                     client_results.record(self.run, self._by_client)
         except (Diverged, _InvalidBytes) as error:
             end = error
-        self.write(records, {"step": step, **stretch})
+        self.write(records, {"step": step, "steps": len(table), "seconds": seconds})
         if end is None:
             return records[-1]
         self.end = end
         if self.run.algorithm.may_diverge and isinstance(end, Diverged):
             self.folder.say(f"diverged: {end}")
-            self.finish(program, diverged=True)
+            self.finish(diverged=True)
         return {}
 
     def _skipped(
@@ -352,7 +386,7 @@ class Member:
 
     def _name(self, workers: Workers, step: int, which: np.ndarray) -> str:
         """Name some of the workers that took a step."""
-        who = self.source(self._task).turn(step - 1).who
+        who = self.source.turn(step - 1).who
         if who is not None:
             return ", ".join(f"worker {i}" for i in who[which])
         return name_workers(workers, which)
@@ -383,7 +417,13 @@ class Member:
         if processes.is_first():
             slurm.note_progress()
 
-    def finish(self, program: Program, *, diverged: bool) -> None:
+    def stop(self, step: int, state: Any) -> None:
+        """Save the step at which a signal ends the run."""
+        if self.saved_step < step:
+            self.save(step, state)
+        self.folder.say(f"stopped after {self.run._unit} {step}, which is saved")
+
+    def finish(self, *, diverged: bool) -> None:
         """End the run, and store its summary in ``end``."""
         for journal in self._journals.values():
             journal.save()
@@ -391,9 +431,9 @@ class Member:
         self.end = summarize(
             self.run,
             self.before,
-            self._task,
-            program,
-            self.source(self._task),
+            self.parts,
+            self._program,
+            self.source,
             self.population,
             self._journals,
             self.grid,

@@ -16,6 +16,7 @@ from bagua_jax.experiments._setup import building, catalog
 from bagua_jax.experiments._step.federated import Population
 from bagua_jax.experiments._step.program import Program
 from bagua_jax.experiments._step.reports import OF_METHOD
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.sharing import Grid
 from bagua_jax.experiments._step.stepping import Source
 from bagua_jax.experiments._store import series
@@ -26,7 +27,7 @@ from bagua_jax.experiments._store.folders import (
     UNEQUAL_CLASSES,
 )
 from bagua_jax.experiments._store.integrity import Journal, Mark
-from bagua_jax.experiments.tasks import Task, _scores
+from bagua_jax.experiments.tasks import _scores
 
 SKIP_METRIC = "train/skipped_by"
 """Metric of a skipped step: number of workers whose loss or gradient was not finite. It
@@ -36,7 +37,7 @@ is 0 if only the update was not finite."""
 def summarize(
     run: Run,
     before: ancestry.Before,
-    task: Task,
+    parts: RunParts,
     program: Program,
     source: Source,
     population: Population | None,
@@ -60,7 +61,8 @@ def summarize(
     for name in series.names(lines):
         if name.startswith(OF_METHOD):
             final[name] = next(x[name] for x in reversed(lines) if name in x)
-    costs = Costs(before.whole(run), task)
+    task = parts.task
+    costs = Costs(parts)
     text = program.text
     is_uncounted = run.where == "simulate" or population  # it began without waiting
     if is_uncounted and program.own is None:

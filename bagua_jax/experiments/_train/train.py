@@ -20,10 +20,11 @@ from bagua_jax.experiments._step.evaluation import evaluate as evaluate
 from bagua_jax.experiments._step.evaluation import judged_params as judged_params
 from bagua_jax.experiments._step.sharing import CannotShare, Grid
 from bagua_jax.experiments._store import trackers
-from bagua_jax.experiments._store.folders import RunFolder, find
+from bagua_jax.experiments._store.folders import RunFolder, as_begun, find
 from bagua_jax.experiments._train import progress
 from bagua_jax.experiments._train.loop import train
 from bagua_jax.experiments._train.member import Member
+from bagua_jax.experiments._train.trainees import OneRun, RunsAtOnce
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     RunError,
@@ -93,9 +94,10 @@ def execute(
                 trackers._catch_up(folder.run)
                 return finished
             made = given or inputs.of(folder.run)
-            member = Member(folder.run, made.data, folder, grid)
+            task = as_begun(made.task, folder.path)
+            member = Member(folder.run, task, made.data, folder, grid)
             decisions.record(folder.run, given, goes_on=goes_on)
-            train([member], made.task, console)
+            train(_compiled(member, console), console)
             if isinstance(member.end, RunError):
                 raise member.end
             return _close(member)
@@ -115,6 +117,24 @@ def execute(
         kind = Crashed if several else RunError
         what = building.fault(run, error) or describe_exception(error)
         raise kind(f"{str(what).rstrip('.')}. {where}") from error
+
+
+def _compiled(member: Member, console: Console) -> OneRun:
+    takes_turns = bool(member.grid.places)
+    with _compiling(member.run.label, member.run, console):
+        try:
+            return OneRun(member)
+        except Exception as error:
+            if takes_turns:
+                raise CannotShare from error
+            raise
+
+
+def _compiling(
+    label: str, run: Run, console: Console
+) -> contextlib.AbstractContextManager[object]:
+    supervise.beat("compiling", run.label)
+    return console.status(f"{label}: compiling")
 
 
 def _open(
@@ -182,7 +202,7 @@ def execute_together(
     continues a run that the other has started.
 
     Args:
-        runs: unfinished runs with the same :func:`.batched.kind`.
+        runs: two or more unfinished runs with the same :func:`.batched.kind`.
         task: the task to train.
         console: shows progress.
         grid: the grid of which they are a part; by default they are all of it.
@@ -208,9 +228,15 @@ def execute_together(
             folder = RunFolder(run, progress.silent())
             made = loaded[run.seed]
             _open(folder, made, stack, overwrite=False, reuse=True)
-            members.append(Member(folder.run, made.data, folder, grid))
+            if not members:  # the first run's version decides for the whole program
+                task = as_begun(task, folder.path)
+            members.append(Member(folder.run, task, made.data, folder, grid))
             decisions.record(folder.run, made)
-        train(members, task, console)
+        with _compiling(f"{runs[0].label}, {len(runs)} runs", runs[0], console):
+            at_once = RunsAtOnce(members)
+        train(at_once, console)
+        while at_once.has_waiting_runs:
+            train(at_once, console)
         found: list[dict[str, Any] | RunError] = []
         for member in members:
             if isinstance(member.end, RunError):

@@ -144,7 +144,7 @@ class Trained:
         return _mean(_by_path(params)), _mean(_by_path(state))
 
     def _evaluated(self, arrays: Arrays) -> tuple[Arrays, Arrays]:
-        """Select from a checkpoint what ``Member.model`` selects from a state."""
+        """Select from a checkpoint what ``Member._model`` selects from a state."""
         run = self.run
         params = _below(".params", arrays)
         state = _below(".task.model", arrays)

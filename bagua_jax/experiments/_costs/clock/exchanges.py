@@ -10,6 +10,7 @@ from bagua_jax.experiments._config.waiting import NEVER
 from bagua_jax.experiments._costs.clock.link import Links
 from bagua_jax.experiments._costs.counted import Costs
 from bagua_jax.experiments._digests import caches
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.virtual._waiting import Exchange
 from bagua_jax.wire import _links, _timetable, _work
@@ -27,7 +28,7 @@ class Exchanges:
     def __init__(self, run: Run, task: Task):
         self._run = run
         self._links = Links(run)
-        costs = Costs(run, task)
+        costs = Costs(RunParts(run, task))
         trace = costs.trace()
         is_timed = self._links.take_time or run.algorithm._wait != NEVER
         self._needs_graphs = is_timed and _timetable.permutes(trace.jaxpr, trace.axes)

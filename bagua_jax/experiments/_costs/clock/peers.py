@@ -14,6 +14,7 @@ from bagua_jax.experiments._costs.counted import Costs
 from bagua_jax.experiments._setup import building, catalog
 from bagua_jax.experiments._setup.pacing import is_schedule
 from bagua_jax.experiments._step.needs import model_shapes
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.virtual._waiting import SECOND, in_step, in_ticks
 
@@ -85,7 +86,7 @@ def without_waiting(run: Run, task: Task, speeds: Speeds) -> Timeline:
 
 def _require_one_gradient_at_a_time(run: Run, task: Task) -> None:
     """Refuse what the optimizer of ``_pacing.at_own_pace`` cannot slow down."""
-    if Costs(run, task).work()[:2] != (1, 0):
+    if Costs(RunParts(run, task)).work()[:2] != (1, 0):
         raise ConfigError(
             f"algorithms.{run.label}.wait: with never, {run.algorithm.name} would get "
             "its second gradients in every tick, and in no time. Remove wait."

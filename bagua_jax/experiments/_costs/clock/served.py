@@ -18,6 +18,7 @@ from bagua_jax.experiments._costs.counted import Costs
 from bagua_jax.experiments._setup import building
 from bagua_jax.experiments._setup.data import cohorts
 from bagua_jax.experiments._setup.data.feed import Feed
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks.data import generator
 from bagua_jax.virtual._waiting import SECOND, Update, with_a_server
@@ -74,7 +75,7 @@ def _travel(run: Run, task: Task) -> int:
     links = Links(run)
     if not links.take_time:
         return 0
-    costs = Costs(building.endless(run), task)
+    costs = Costs(RunParts(building.endless(run), task))
     if run.algorithm.arguments.get("warmup_steps") and costs.warmup_sends_others():
         raise ConfigError(
             f"link: all jobs of a server need the same bytes, and {run.label} "

@@ -11,6 +11,7 @@ from bagua_jax.experiments._config.strict_yaml import read_call_text
 from bagua_jax.experiments._costs.counted import Costs
 from bagua_jax.experiments._setup import catalog, round_length
 from bagua_jax.experiments._setup.data.feed import Feed
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks.data import generator
 from bagua_jax.virtual._waiting import SECOND
@@ -66,7 +67,7 @@ def gradients_per_step(run: Run, task: Task, data: Feed) -> np.ndarray:
     """Count each worker's gradients in a mean step, in units of one on a batch; [n]."""
 
     def count(run: Run) -> np.ndarray:
-        batches, wholes, _ = Costs(run, task).work()
+        batches, wholes, _ = Costs(RunParts(run, task)).work()
         if batches is None or wholes is None:
             raise ConfigError(
                 f"step_seconds: the time of a step of {run.label} is unknown, because "

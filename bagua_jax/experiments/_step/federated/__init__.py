@@ -14,11 +14,12 @@ from bagua_jax.experiments._step.federated.checks import (
 from bagua_jax.experiments._step.federated.population import Population
 from bagua_jax.experiments._step.federated.roles import find as roles_of
 from bagua_jax.experiments._step.federated.roles import paths_of
-from bagua_jax.experiments._step.federated.server import server_of
+from bagua_jax.experiments._step.federated.server import Server, server_of
 from bagua_jax.experiments._step.federated.tracing import one_round, treatment
 
 __all__ = [
     "Population",
+    "Server",
     "check",
     "describe",
     "doubts",

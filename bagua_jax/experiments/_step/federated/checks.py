@@ -17,6 +17,7 @@ from bagua_jax.experiments._step.federated import field_flow, lateness, memory
 from bagua_jax.experiments._step.federated.roles import Role, Roles, find
 from bagua_jax.experiments._step.federated.round import Round
 from bagua_jax.experiments._step.needs import needs_of
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.sharing import Grid
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import Task
@@ -32,7 +33,7 @@ def check(run: Run, task: Task, data: Feed, say: Callable[[str], None]) -> None:
     if not server.has_server(run):
         require_no_server_needed(whole, task)
         return
-    roles = field_flow.with_unread(find(whole, task), task)
+    roles = field_flow.with_unread(find(RunParts(whole, task)), task)
     source = stepping.Source(run, data, needs=needs_of(run, task))
     needed = memory.cohort_bytes(roles, checked_round(roles, task, source, Grid()))
     if needed >= _NOTED_BYTES:
@@ -88,7 +89,7 @@ def require_no_server_needed(run: Run, task: Task) -> None:
     if not (sampling and sampling.means and names.is_own(name)):  # ours compute theirs
         return
     try:
-        roles = find(run, task)
+        roles = find(RunParts(run, task))
         flow = field_flow.follow(roles, task)
     except ConfigError:  # about sampling, or about a round of one step
         return

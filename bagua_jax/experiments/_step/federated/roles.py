@@ -19,8 +19,10 @@ from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._config.participation import field_of
 from bagua_jax.experiments._setup import building, catalog
 from bagua_jax.experiments._setup import server as _server
+from bagua_jax.experiments._setup.chain import Chain
 from bagua_jax.experiments._setup.pacing import is_schedule
 from bagua_jax.experiments._step.federated.parts import Part, Tree, is_key, size_of
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.step import functions, model_state
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import Task
@@ -157,15 +159,16 @@ class Roles:
         )
 
 
-def find(run: Run, task: Task) -> Roles:
+def find(parts: RunParts) -> Roles:
     """Give each leaf its role, by its type and by the algorithm's ``Sampling``.
 
     Raises:
         ConfigError: if the ``Sampling`` names a field that the state lacks.
     """
+    run = parts.run
     workers = Workers.simulate(_server.of_cohort(run).shape)
-    init, _ = functions(run, task, workers.axis_name)
-    params = jax.eval_shape(task.init, jax.random.key(0))
+    init, _ = functions(parts, workers.axis_name)
+    params = jax.eval_shape(parts.task.init, jax.random.key(0))
     stacked = jax.eval_shape(workers.spmd(init), params)
     paths = jax.tree.map_with_path(lambda path, _: keystr(path), stacked)
     varies, shapes = {}, {}
@@ -178,7 +181,7 @@ def find(run: Run, task: Task) -> Roles:
     def declare(part: Tree, role: Role) -> None:
         roles.update(dict.fromkeys(jax.tree.leaves(part), role))
 
-    optimizer, algorithm = split(run, task, paths)
+    optimizer, algorithm = _split(parts.chain, paths)
     # Adam's counter is equal on all workers, but counts the steps of its moments.
     declare(optimizer, Role.RESET if run._resets_optimizer else Role.CLIENT)
     for part in jax.tree.leaves(optimizer, is_leaf=is_schedule):
@@ -228,14 +231,18 @@ def _needs_host(run: Run, client_bytes: int) -> bool:
 
 def split(run: Run, task: Task, state: Tree) -> tuple[Tree, Tree]:
     """Return the states of the clients' optimizer and of the algorithm."""
-    chain = state.opt_state.inner_state if run.on_nan == "skip" else state.opt_state
-    return building.chain_of(run, task.stacks()).split(chain)
+    return _split(building.chain_of(run, task.stacks()), state)
+
+
+def _split(chain: Chain, state: Tree) -> tuple[Tree, Tree]:
+    skips = chain.run.on_nan == "skip"
+    return chain.split(state.opt_state.inner_state if skips else state.opt_state)
 
 
 def paths_of(run: Run, task: Task, names: Iterable[str]) -> dict[str, list[str]]:
     """Return the paths of the leaves in those fields that an algorithm's state has."""
     workers = Workers.simulate(_server.of_cohort(run).shape)
-    init, _ = functions(run, task, workers.axis_name)
+    init, _ = functions(RunParts(run, task), workers.axis_name)
     params = jax.eval_shape(task.init, jax.random.key(0))
     stacked = jax.eval_shape(workers.spmd(init), params)
     paths = jax.tree.map_with_path(lambda path, _: keystr(path), stacked)

@@ -7,7 +7,6 @@ from typing import Any
 
 import jax
 
-from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup import server
 from bagua_jax.experiments._step import stepping
 from bagua_jax.experiments._step.federated import agreement, checks, field_flow
@@ -17,6 +16,7 @@ from bagua_jax.experiments._step.federated.parts import Part, Tree, placed
 from bagua_jax.experiments._step.federated.population import Population
 from bagua_jax.experiments._step.federated.roles import Roles, RoundState, find
 from bagua_jax.experiments._step.program import Program
+from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.sharing import Grid
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.tasks import Task
@@ -26,7 +26,7 @@ Take = Callable[[Tree, int, int], tuple[Tree, Sequence[Any]]]
 
 
 def server_of(
-    run: Run, task: Task, sources: Sequence[stepping.Source], grid: Grid | None = None
+    parts: RunParts, sources: Sequence[stepping.Source], grid: Grid | None = None
 ) -> "Server | None":
     """Return the server of runs that share a program, if they have one.
 
@@ -34,12 +34,14 @@ def server_of(
         ConfigError: if the algorithm does not fit its clients, or they the memory.
         RunError: if the runs cannot share a program.
     """
+    run = parts.run
+    task = parts.task
     checks.require_resettable(run, task)
     if not server.has_server(run):
         checks.require_no_server_needed(run, task)
         return None
     grid = grid or Grid()
-    roles = grid.once("roles", lambda: field_flow.with_unread(find(run, task), task))
+    roles = grid.once("roles", lambda: field_flow.with_unread(find(parts), task))
     return Server(dataclasses.replace(roles, run=run), task, sources, grid)
 
 

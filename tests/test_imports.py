@@ -327,6 +327,7 @@ INTERNALS = {
         "experiments._step.federated.method",
         "experiments.tasks._broadcasts",
         "experiments.tasks._checks",
+        "experiments.tasks._models",
         "primitives._packed",
         "primitives._two_workers",
         "theory._derived.step",
@@ -432,6 +433,75 @@ def test_private_apis_are_used_only_by_the_listed_modules():
             next((x for x in listed if f"{m}.".startswith(f"{x}.")), m) for m in found
         }
         assert found == listed, internal
+
+
+# --- patches ---
+
+PATCHES = "bagua_jax._internal.patches"
+_OF_JAX = re.compile(r"(jax|jaxlib|flax|optax)(\.|$)")
+# Calls that change the process for good, and attributes that read a frame's variables.
+_CHANGING = re.compile(
+    r"register_(serialization_state|canonicalize_value_handler)|_check_vma"
+    r"|f_locals|getclosurevars|getargvalues"
+)
+
+
+def _patches(source: str) -> list[int]:
+    """Return the lines that change a module of JAX, flax or optax, or read frames."""
+    tree = ast.parse(source)
+    names: dict[str, str] = {}
+    for node in ast.walk(tree):
+        match node:
+            case ast.Import(aliases):
+                names |= {x.asname or x.name.split(".")[0]: x.name for x in aliases}
+            case ast.ImportFrom(str(base), aliases):
+                names |= {x.asname or x.name: f"{base}.{x.name}" for x in aliases}
+            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(
+                ast.Name(name), _, ast.expr() as value
+            ):
+                looked_up = r"(?:sys\.modules|importlib\.import_module)\W*\w*\W*'(.*?)'"
+                if found := re.match(looked_up, ast.unparse(value)):
+                    names[name] = found[1]
+
+    def is_patch(node: ast.AST) -> bool:
+        match node:
+            case ast.Attribute(owner, _, ast.Store() | ast.Del()):
+                return bool(_OF_JAX.match(_dotted(owner, names)))
+            case ast.Call(ast.Name("setattr") | ast.Attribute(attr="object"), [x, *_]):
+                return bool(_OF_JAX.match(_dotted(x, names)))
+            case ast.Attribute(attr=name) | ast.alias(name=name):
+                return bool(_CHANGING.fullmatch(name))
+            case ast.Constant(str(text)) if text.startswith(("optax.", "optax:")):
+                return "_getframe" in source or "currentframe" in source
+            case ast.Constant("jax._src.core" | "jax._src.shard_map"):
+                return True
+        return False
+
+    return sorted({node.lineno for node in ast.walk(tree) if is_patch(node)})
+
+
+def test_all_patches_are_in_one_folder_that_says_when_each_can_go():
+    found = {m for m, path in MODULES.items() if _patches(path.read_text("utf-8"))}
+    assert found == {m for m in MODULES if m.startswith(f"{PATCHES}.")}
+    text = MODULES[PATCHES].read_text("utf-8")
+    entries = dict(re.findall(r"^- ``(\w+)``(.*(?:\n  .*)*)", text, re.M))
+    assert {f"{PATCHES}.{name}" for name in entries} == found
+    assert all(re.search(r"can\s+go", entry) for entry in entries.values())
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import jax\njax.lax.psum = f",
+        "from jax._src import compiler\ncompiler.compile = f",
+        "import flax.linen as nn\nsetattr(nn.Dense, 'setup', f)",
+        "import optax\nmock.patch.object(optax, 'chain', f)",
+        "core = sys.modules['jax.core']\ncore.check = f",
+        "import sys\nsys._getframe(1).f_locals",
+    ],
+)
+def test_a_patch_is_detected_however_it_is_spelled(source: str):
+    assert _patches(source) == [2]
 
 
 # --- modules that check for non-finite values ---

@@ -8,8 +8,7 @@ import sys
 
 import pytest
 
-from bagua_jax._internal.system import machine
-from bagua_jax.processes import devices
+from bagua_jax._internal.system import accelerators, machine
 
 FAULTS = """
 import ctypes
@@ -17,7 +16,7 @@ import resource
 import sys
 import threading
 import numpy as np
-from bagua_jax._internal.system import machine
+from bagua_jax._internal.system import accelerators, machine
 
 def faults():
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -58,7 +57,7 @@ def test_a_cuda_plugin_without_a_gpu_logs_no_traceback(monkeypatch, caplog):
     log = logging.getLogger("jax._src.xla_bridge")
     machine.expect_no_accelerator()
     for gpus, shown in ((None, False), (0, False), (1, True)):
-        monkeypatch.setattr(devices, "visible_gpus", lambda gpus=gpus: gpus)
+        monkeypatch.setattr(accelerators, "visible_gpus", lambda gpus=gpus: gpus)
         caplog.clear()
         log.error(said, "jax_plugins.xla_cuda13")
         assert bool(caplog.records) == shown

@@ -84,9 +84,9 @@ def variables_for_other_hosts() -> dict[str, str]:
 def _should_log(record: logging.LogRecord) -> bool:
     if not str(record.msg).startswith("Jax plugin configuration error"):
         return True
-    from bagua_jax.processes import devices
+    from bagua_jax._internal.system import accelerators
 
-    return "cuda" not in record.getMessage() or bool(devices.visible_gpus())
+    return "cuda" not in record.getMessage() or bool(accelerators.visible_gpus())
 
 
 def keep_freed_memory() -> None:

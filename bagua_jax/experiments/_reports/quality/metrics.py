@@ -10,7 +10,7 @@ from typing import Any
 
 from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments._reports.quality import direction, percent
-from bagua_jax.experiments._reports.time_and_bytes import traffic
+from bagua_jax.experiments._setup import server
 from bagua_jax.experiments._store import series, undefined
 from bagua_jax.experiments.config.messages import ConfigError, unknown
 from bagua_jax.experiments.runs.finished import Finished
@@ -99,13 +99,17 @@ def _without_clients(run: Finished) -> Finished:
     return run._replace(summary=kept)
 
 
+def _has_server(run: Finished) -> bool:
+    return run.run is not None and server.has_server(run.run)
+
+
 def _has_only_a_server_model(run: Finished) -> bool:
     is_one_model = not run.summary.get(_CONSENSUS) and all(
         run.summary[key] == run.summary.get(key.removesuffix("min") + "max")
         for key in run.summary
         if key.endswith("_worker_min")
     )
-    return is_one_model and traffic.has_server([run])
+    return is_one_model and _has_server(run)
 
 
 def _last_numbers(run: Finished) -> dict[str, Any]:
@@ -227,7 +231,7 @@ def _with_worker_metric(run: Finished, key: str) -> Finished:
         return run
     has_one_model = (
         run.summary.get("consensus/distance_sq") == 0
-        and not traffic.has_server([run])
+        and not _has_server(run)
         and run.settings.get("eval_workers", True)
         and run.summary.get(f"{plain}_worker_min")
         == run.summary.get(f"{plain}_worker_max")

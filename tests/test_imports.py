@@ -5,6 +5,7 @@ import functools
 import graphlib
 import importlib
 import inspect
+import math
 import re
 import subprocess
 import sys
@@ -157,29 +158,34 @@ def test_folders_import_each_other_without_a_cycle():
     tuple(graphlib.TopologicalSorter(graph).static_order())  # raises CycleError
 
 
-def test_imports_point_down_in_the_drawing_of_the_structure():
+def _drawn(indent: int) -> dict[str, int]:
+    """Return the line of each folder and module at one level of MAINTAINING's tree."""
     page = (ROOT / "MAINTAINING.md").read_text("utf-8")
     lines = page.partition("```text\nbagua_jax/\n")[2].partition("```")[0].splitlines()
-    depth = {
+    return {
         name: k
         for k, line in enumerate(lines)
+        if len(line) - len(line.lstrip()) == indent
         for name in re.findall(r"(?<=  )(\w+)(?:/|\.py)(?= |$)", line)
     }
+
+
+def test_imports_point_down_in_the_drawing_of_the_structure():
+    depth = _drawn(indent=2)
     folders = {_package(module) for module in MODULES} - {""}
     assert {name for name in folders if name[0] != "_"} == depth.keys() - {"_internal"}
     upward = [
         f"{module}:{line} uses {name}"
         for module in MODULES
         for line, name in _uses_of(module)
-        if depth.get(_package(_module_of(name) or ""), len(lines))
+        if depth.get(_package(_module_of(name) or ""), math.inf)
         < depth.get(_package(module), 0)
     ]
     assert upward == []
 
 
 # The folders of experiments, from top to bottom. Each imports only from those below.
-STACK = """__main__ cli _cli _advice studies _reports runs _train _reuse _costs _step
-_jobs _store _setup tasks _config _digests config""".split()
+STACK = ["__main__", *_drawn(indent=4)]
 
 
 def _room(module: str) -> str:

@@ -90,7 +90,7 @@ def test_each_path_of_the_runner_without_an_underscore_is_in_the_manual():
         short = rf"`{name}[.`]" if "." in name else rf"`{name}\.\w"
         if not re.search(rf"experiments\.{name}\b|{short}", text):
             missing.append(name)
-    assert missing == []
+    assert not missing, " ".join(missing)
 
 
 def test_no_module_in_a_private_folder_has_a_second_underscore():
@@ -108,12 +108,16 @@ def test_the_paths_in_the_pages_for_developers_exist(page: str):
             paths += [inside, *(f"{inside}/{file}" for file in files)]
     known = "\n".join(paths) + "\n"
     words = re.findall(r"`([\w./]+)`", (ROOT / page).read_text("utf-8"))
-    files = [x for x in words if re.search(r"/|\.py$", x) and not re.search("NAME", x)]
+    files = [x for x in words if re.search(r"/|\.py$", x) and "NAME" not in x]
     modules = [x for x in words if re.fullmatch(r"(\w+\.)?_[a-z]\w*(\.\w+)*", x)]
-    modules = [x.replace(".", "/") for x in modules if "." in x and x not in files]
+    modules = [
+        x.replace(".", "/")
+        for x in modules
+        if "." in x and x not in files and x != "jax._src"
+    ]
     assert files
     missing = [x for x in files if f"/{x.rstrip('/')}\n" not in known]
     missing += [
         x for x in modules if x.islower() and not re.search(rf"/{x}(.py)?\n", known)
     ]
-    assert missing == []
+    assert not missing, " ".join(missing)

@@ -52,6 +52,14 @@ _LINEAR = "The theory covers sgd with any momentum, and compressors such as rand
 _DISTANCE = "eval/distance_to_optimum"
 
 
+class OnlyBounded(ConfigError):
+    """A run has no prediction, and its theory is a proved bound if it has any."""
+
+
+class _Unpredictable(ValueError):
+    """The reason for an :class:`OnlyBounded`."""
+
+
 @dataclasses.dataclass(frozen=True)
 class _Prediction:
     curve: curves.Curve
@@ -79,7 +87,8 @@ def refusing(done: Result, result: str) -> Iterator[None]:
         yield
     except (ValueError, RunError) as error:
         why = str(error).removesuffix(".")
-        raise ConfigError(
+        kind = OnlyBounded if isinstance(error, _Unpredictable) else ConfigError
+        raise kind(
             f"{done.summary['label']} has no {result}: {why}."
         ) from error.__cause__
 
@@ -101,7 +110,7 @@ def _of_run(done: Result) -> Records:
         task = inputs.task_of(run)
         problem = _from_loss.problem_of(task)
         if problem is None and tasks._read_name(run.task)[0] != "quadratic":
-            raise ValueError(
+            raise _Unpredictable(
                 "the theory covers the task quadratic, and problems of "
                 "theory.from_loss. Make one of a quadratic loss and its data"
             )
@@ -185,7 +194,8 @@ def _predict(
     try:
         curve = curves.curve(code, rate if isinstance(rate, float) else 1.0, times)
     except NotLinearError as error:
-        raise ValueError(f"{error}. {_LINEAR}") from None
+        kind = ValueError if batches.draw else _Unpredictable  # a proof has no noise
+        raise kind(f"{error}. {_LINEAR}") from None
     return _Prediction(curve, least_loss)
 
 
@@ -223,7 +233,7 @@ def _quadratic_of(batches: feed.Feed) -> Quadratic:
     used = np.sort(np.concatenate(batches.members))
     has_all = np.array_equal(used, np.arange(len(batches.train["target"])))
     if not (batches.is_equal and has_all) or batches.run.sharding == "balanced":
-        raise ValueError(
+        raise _Unpredictable(
             "the theory needs all samples in equal, fixed shards. Use sharding: label "
             "or iid"
         )

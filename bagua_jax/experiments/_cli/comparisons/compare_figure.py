@@ -117,12 +117,15 @@ class Figure:
         """Make the lines of theory; say why a curve has none, and how to read them."""
         names = self._kept if self._facets else self.curves
         found = {}
+        refused = []
         for name in names:
             line = theory_lines.of(self._table.settings[name], self._question.curve)
             if isinstance(line, str):
-                warn(line)
+                refused.append(line)
             else:
                 found[self._layout.renamed(name)] = line
+        for sentence in theory_lines.refusals(refused):
+            warn(sentence)
         for note in theory_lines.notes(found, self._layout):
             base.console().print(note, soft_wrap=True)
         if not found:  # nothing needs pale curves

@@ -1,11 +1,13 @@
 """The predictions and proved bounds that ``compare --theory`` draws next to runs."""
 
+import contextlib
 import dataclasses
+import decimal
 import itertools
 import math
 import re
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -58,6 +60,7 @@ class Line:
         compute: the precision of the run.
         rare: ``None`` if the seeds follow the line.
         proved: ``None`` for a prediction; otherwise the line is this upper bound.
+        formula: of a bound, in words, with its constant and its rate.
     """
 
     steps: np.ndarray
@@ -67,6 +70,7 @@ class Line:
     compute: str
     rare: RareEvents | None
     proved: "Proved | None" = None
+    formula: str = ""
 
     def ceiling(self, layout: Layout) -> float:
         """Return the height at which a figure ends the line, to keep runs readable."""
@@ -98,15 +102,12 @@ def _line(setting: Aligned, key: str) -> Line:
 
     try:
         records = _theory.of(setting.runs)
+    except _theory.OnlyBounded:
+        return _bound(setting, key)
     except ConfigError as unpredicted:
-        try:
-            _theory.require_covered(setting.runs[0])
-        except ValueError:  # a bound would be refused for the same reason
-            raise unpredicted from None
-        try:
+        with contextlib.suppress(ConfigError):  # its reason would not help
             return _bound(setting, key)
-        except ConfigError as unproved:
-            raise ConfigError(f"{unpredicted}\n{unproved}") from None
+        raise unpredicted from None
     return _prediction(setting, key, records)
 
 
@@ -132,7 +133,31 @@ def _bound(setting: Aligned, key: str) -> Line:
         compute=first.run.compute,
         rare=None,
         proved=proved,
+        formula=_formula(setting, key, proved),
     )
+
+
+def _formula(setting: Aligned, key: str, proved: "Proved") -> str:
+    """State a bound, rounded so that it still holds, and whether it tells anything."""
+
+    def rounded(number: float, way: str) -> float:
+        return float(decimal.Context(3, way).create_decimal(number))
+
+    constant = proved.records[0][key]
+    speed = proved.speeds[key]
+    text = (
+        f"{key.removeprefix('eval/')} <= {rounded(constant, decimal.ROUND_UP):g} "
+        f"* (1 - {rounded(-math.expm1(-speed), decimal.ROUND_DOWN):g})^t"
+    )
+    curves = [costs.curve(run, key) for run in setting.runs]
+    start = np.mean([values[0] for _, values in curves])
+    end = min(steps[-1] for steps, _ in curves)
+    if start > 0 and (useful := math.ceil(math.log(constant / start) / speed)) > end:
+        text += (
+            f". This stays above the run's start, {start:.3g}, in all its {end:,.0f} "
+            f"steps; it reaches that after {useful:,}"
+        )
+    return text
 
 
 def _prediction(setting: Aligned, key: str, records: list[dict[str, Any]]) -> Line:
@@ -274,9 +299,27 @@ def explain(panel: Any, lines: Sequence[Line], layout: Layout) -> None:
         panel.set_title(note, loc="right", fontsize="small", color="#555555", pad=3)
 
 
+def refusals(sentences: Iterable[str]) -> list[str]:
+    """Join the sentences of :func:`of` that give the same reason.
+
+    >>> refusals(f"{x} has no theory: it is odd." for x in "aba")
+    ['a and b have no theory: it is odd.']
+    """
+    labels: dict[str, dict[str, None]] = {}
+    for sentence in sentences:
+        label, found, reason = sentence.partition(" has no ")
+        labels.setdefault(found + reason, {})[label] = None
+    return [
+        " and ".join(own) + (rest.replace("has", "have", 1) if len(own) > 1 else rest)
+        for rest, own in labels.items()
+    ]
+
+
 def notes(lines: dict[str, Line], layout: Layout) -> Iterator[str]:
     """Yield sentences on bounds, estimates, rare events and rounding, by name."""
     if bounds := {name: x.proved for name, x in lines.items() if x.proved}:
+        lead = "A dotted line is a proved upper bound, not a prediction. After t steps:"
+        yield _listed(lead, (f"{name}: {lines[name].formula}" for name in bounds))
         yield _assumptions(bounds)
     if estimates := [name for name, x in lines.items() if x.errors is not None]:
         yield (
@@ -333,6 +376,9 @@ def _assumptions(bounds: dict[str, "Proved"]) -> str:
         for assumption in proved.assumptions:
             users.setdefault(assumption, []).append(name)
     said += [f"{' and '.join(names)}: {text}" for text, names in users.items()]
-    items = (textwrap.fill(f"- {text}", 88, subsequent_indent="  ") for text in said)
-    lead = "A dotted line is a proved upper bound, and not a prediction. Assumptions:"
+    return _listed("Assumptions:", said)
+
+
+def _listed(lead: str, texts: Iterable[str]) -> str:
+    items = (textwrap.fill(f"- {text}", 88, subsequent_indent="  ") for text in texts)
     return "\n".join([lead, *items])

@@ -12,6 +12,7 @@ from bagua_jax.experiments import tasks
 from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments._step import float64
 from bagua_jax.experiments._store import checkpoint
+from bagua_jax.experiments.tasks import _problems
 
 WIDE = {"task": "breast_cancer", "batch_size": "full", "compute": "float64"}
 
@@ -36,8 +37,8 @@ def test_gradient_descent_equals_numpy_and_sends_eight_bytes(lab, where):
     found = [line["train/loss"] for line in lab.lines()[1:]]
     np.testing.assert_allclose(found, losses, rtol=1e-13)
     summary = lab.summary()
-    distance = np.linalg.norm(x - data.test["optimum"])
-    assert summary["eval/distance_to_optimum"] == pytest.approx(distance, rel=1e-12)
+    distance = np.linalg.norm(x - _problems._minimize_logistic(rows, 1 / 569))
+    assert summary["eval/distance_to_optimum"] == pytest.approx(distance, rel=1e-9)
     assert summary["wire"]["bytes_per_worker"] == 2 * 3 / 4 * 30 * 8
     assert summary["epochs"] == 12
 

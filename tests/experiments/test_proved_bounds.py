@@ -202,12 +202,13 @@ def test_a_run_stays_below_its_bound(name, train):
 
 @pytest.mark.release_except("quadratic")
 @pytest.mark.parametrize("task", ["quadratic", "libsvm(l2=0.3, loss=squares)"])
-def test_with_unequal_shards_the_bound_ends_where_the_run_does(task, train):
+def test_with_unequal_shards_the_run_and_its_bound_reach_the_optimum(task, train):
     fields = {"task": task, "workers": 3, "sharding": "dirichlet_classes(0.5)"}
-    run = train(rate="1/L_max", steps=600, eval_every=60, **fields)
-    for own in shares(run).values():
-        assert own.max() <= 1 and own[-1] > 0.999
-    assert "another optimum" in proved(run).assumptions[-1]
+    run = train(rate="1/L_max", steps=600, eval_every=20, **fields)
+    records = proved(run).records
+    key = [*records[0]][1]
+    bound, measured = column(records, key), column(run.metrics, key)
+    assert (measured[: len(bound)] <= bound).all() and bound[-1] < 1e-6 * bound[0]
 
 
 def test_a_worker_is_measured_by_its_own_rows(train):
@@ -336,6 +337,7 @@ def test_compare_draws_a_bound_where_there_is_no_prediction(train, capsys, monke
     assert legend_of(figure) == [GD, "ef21", "theory", "proved bound"]
     said = capsys.readouterr().out
     assert said.count("Assumptions:") == said.count("(delta = 0.75)") == 1
+    assert "stays above" not in said
     assert re.search("float32 stops ef21 at .*, where the bound ends", said)
     lines = figure.axes[0].get_lines()
     named = {x.get_label(): x for x in lines}
@@ -350,9 +352,33 @@ def test_compare_draws_a_bound_where_there_is_no_prediction(train, capsys, monke
     np.testing.assert_allclose(np.diff(np.log(due[:4]), 2), 0, atol=1e-3)
 
     monkeypatch.setitem(sys.modules, "cvxpy", None)
-    with pytest.warns(UserWarning, match=r"(?s)has no theory: .*bagua-jax\[proofs\]"):
+    with pytest.warns(UserWarning, match=r"^ef21 has no proved bound: .*\[proofs\]"):
         figure = experiments.compare(runs, panel="steps", theory=True).figure
     assert legend_of(figure) == [GD, "ef21 (no theory)", "theory"]
+
+
+def test_compare_states_a_bound_and_whether_it_falls_below_the_start(train, capsys):
+    run = train(EF21, 0.02, steps=20, task="quadratic", workers=2)
+    capsys.readouterr()
+    options = {"panel": "steps", "theory": True, "metric": "excess_loss"}
+    experiments.compare(run, **options)
+    said = " ".join(capsys.readouterr().out.split())
+    ((constant, decay),) = re.findall(r"excess_loss <= (\S+) \* \(1 - (\S+)\)\^t", said)
+    stated = float(constant) * (1 - float(decay)) ** np.arange(21)
+    bound = column(run.theory(proved=True), "eval/excess_loss")
+    assert (bound <= stated).all() and (stated < 1.02 * bound).all()
+    start = run.metrics[0]["eval/excess_loss"]
+    assert bound[-1] > start and f"stays above the run's start, {start:.3g}," in said
+
+
+def test_compare_gives_one_reason_for_all_runs_without_a_bound(train):
+    runs = train([GD, EF21], steps=2, batch_size=4, task="logistic", workers=2)
+    with pytest.warns(UserWarning, match="no proved bound") as caught:
+        experiments.compare(runs, panel="steps", theory=True)
+    assert [str(x.message) for x in caught] == [
+        f"{GD} and ef21 have no proved bound: it trains on minibatches, and a proof "
+        "needs exact gradients. Use batch_size: full."
+    ]
 
 
 @pytest.mark.release

@@ -66,6 +66,7 @@ class Command:
     datasets: dict = _cache()
     steps_per_epoch: dict = _cache()
     problem_constants: dict = _cache()
+    reweighted_tests: dict = _cache()
 
     # _step, _costs
     needs: dict = _cache()

@@ -15,6 +15,7 @@ from bagua_jax import Workers, processes
 from bagua_jax._internal import warning
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._jobs import recovery
+from bagua_jax.experiments._setup.data import objective
 from bagua_jax.experiments._step import (
     devices,
     evaluation,
@@ -269,7 +270,7 @@ def _warn_of_doubts(members: Sequence[Member]) -> None:
 def _place_test_data(members: Sequence[Member]) -> None:
     """Put small test data on the device, once for all runs that have the same."""
     placed: dict[tuple[int, ...], Any] = {}
-    tests = [member.data.test for member in members]
+    tests = [objective.test_data(x.parts.task, x.source.feed, x.data) for x in members]
     for member, test in zip(members, tests, strict=True):
         if (key := tuple(map(id, jax.tree.leaves(test)))) not in placed:
             placed[key] = float64.cast(member.run, test)

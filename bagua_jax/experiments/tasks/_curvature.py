@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from bagua_jax.experiments.tasks.base import Task
+from bagua_jax.experiments.tasks.data import Data
 
 _MAX_GRAM_SIZE = 500  # larger eigenvalue problems are solved iteratively
 
@@ -13,7 +14,7 @@ _MAX_GRAM_SIZE = 500  # larger eigenvalue problems are solved iteratively
 class Curvature(NamedTuple):
     """Bounds on the eigenvalues of the Hessian of a loss.
 
-    The last three are for proofs.
+    ``of_worker`` and ``of_gap`` are for proofs.
 
     Attributes:
         largest: the smoothness, given any batch.
@@ -21,6 +22,8 @@ class Curvature(NamedTuple):
         of_worker: the strong convexity, given one worker's samples.
         evaluate: the task's own. It measures the gap from ``test["optimum"]``.
         of_gap: the smoothness of that gap, given the test data.
+        reweighted: given the data and a weight for each sample, [N] with mean 1, the
+            test data with which ``evaluate`` measures the weighted mean loss.
     """
 
     largest: Callable[[Any], float]
@@ -28,6 +31,7 @@ class Curvature(NamedTuple):
     of_worker: Callable[[Any], float] | None = None
     evaluate: Callable[..., Any] | None = None
     of_gap: Callable[[Any], float] | None = None
+    reweighted: Callable[[Data, np.ndarray], Any] | None = None
 
 
 def declare(loss: Callable[..., Any], curvature: Curvature) -> None:
@@ -38,6 +42,12 @@ def declare(loss: Callable[..., Any], curvature: Curvature) -> None:
 def of(task: Task) -> Curvature | None:
     """Return the bounds of a task's loss, if it has any."""
     return getattr(task.loss, "_curvature", None)
+
+
+def is_intact(task: Task) -> bool:
+    """Return whether a task has bounds, and still its own evaluate and weight."""
+    curvature = of(task)
+    return bool(curvature and task.evaluate is curvature.evaluate and not task.weight)
 
 
 def gram(rows: Any) -> np.ndarray:

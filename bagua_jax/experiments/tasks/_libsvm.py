@@ -45,7 +45,9 @@ def libsvm(
 
     The model starts from zero and has no bias, and the values are used as they are. All
     N rows train. If the workers cannot have equally many, a few rows occur twice with
-    half the weight, so that the mean of the workers' objectives is f.
+    half the weight, so that the mean of the workers' objectives is f. If clients
+    differ in size and have equal weight, f in the metrics is the mean of their
+    objectives.
 
     ``evaluate`` reports ``gap``, which is f(x) - min f, if f is convex;
     ``gradient_norm_sq``; and with a test file ``test_accuracy`` and ``test_loss``. The
@@ -141,6 +143,21 @@ def libsvm(
 
         return diags(np.sqrt(batch["weights"])) @ rows.matrix_of(batch)
 
+    def reweighted(data, factors):
+        from scipy.sparse import csr_matrix
+
+        train = jax.tree.map(np.asarray, data.train)  # a new mapping
+        dtype = train["weights"].dtype
+        weights = factors * train["weights"]
+        train["weights"] = weights.astype(dtype)
+        known = data.test | {"train": train}
+        if not nonconvex:
+            own = csr_matrix(rows.matrix_of(train), dtype=float)
+            y = train.get("targets", np.ones(len(weights))).astype(float)
+            best = _libsvm_losses.minimize(kind, own, y, ridge, weights)
+            known["optimum"] = best.astype(dtype)
+        return known
+
     smoothness, mu = smoothness_of(matrix), ridge + kind.strong_convexity(matrix)
     bounds = _curvature.Curvature(
         largest=lambda batch: smoothness_of(weighted(batch)),
@@ -148,6 +165,7 @@ def libsvm(
         of_worker=lambda batch: ridge + kind.strong_convexity(weighted(batch)),
         evaluate=evaluate,
         of_gap=lambda known: smoothness_of(weighted(known["train"])),
+        reweighted=reweighted,
     )
     _curvature.declare(objective, bounds)
     constants = "nonconvex" if nonconvex else f"mu = {mu:.4g}"

@@ -97,9 +97,13 @@ def named(name: str) -> Logistic | Squares:
 
 
 def minimize(
-    loss: Logistic | Squares, rows: Any, y: np.ndarray, mu: float
+    loss: Logistic | Squares,
+    rows: Any,
+    y: np.ndarray,
+    mu: float,
+    weights: np.ndarray | float = 1.0,
 ) -> np.ndarray:
-    """Minimize the mean loss + mu/2 |x|^2 in float64.
+    """Minimize the mean of weights * loss, plus mu/2 |x|^2, in float64.
 
     This is Newton's method with a line search. Conjugate gradients find its steps, so
     the Hessian is never stored. SciPy's minimizers compare values of the objective,
@@ -117,11 +121,14 @@ def minimize(
     unit = np.abs(y).max() or 1.0  # the tolerances below are for labels of size 1
     y = y / unit
 
+    def derivatives(x):
+        return [weights * each for each in loss.derivatives(rows @ x, y)]
+
     def objective(x):
-        return loss.derivatives(rows @ x, y)[0].mean() + mu / 2 * x @ x
+        return derivatives(x)[0].mean() + mu / 2 * x @ x
 
     def newton_step(x):
-        _, slope, curvature = loss.derivatives(rows @ x, y)
+        _, slope, curvature = derivatives(x)
         gradient, curvature = mu * x + rows.T @ slope / count, curvature / count
         diagonal = squares.T @ curvature + mu
         ridge = mu + 1e-13 * diagonal  # without mu, features may be dependent

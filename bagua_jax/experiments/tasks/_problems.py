@@ -1,4 +1,8 @@
-"""Problems with a known optimum and a different objective for each worker."""
+"""Problems with a known optimum and a different objective for each worker.
+
+A run measures from the optimum of its own objective, the weighted mean of its clients'
+losses.
+"""
 
 from typing import Any
 
@@ -9,7 +13,7 @@ import numpy as np
 from bagua_jax._internal import precision
 from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.tasks import _curvature
+from bagua_jax.experiments.tasks import _curvature, _libsvm_losses
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data, generator
 
@@ -43,8 +47,7 @@ def quadratic() -> Task:
         curvature = rng.uniform(0.2, 1, (workers, dim))[groups]
         center = rng.normal(0, 1, (workers, dim))[groups]
         target = center + rng.normal(0, 0.5, (workers * samples, dim))
-        optimum = (curvature * target).sum(0) / curvature.sum(0)
-        test = {"curvature": curvature.mean(0), "optimum": optimum}
+        test = _quadratic_test(curvature, target)
         train = {"curvature": curvature, "target": target}
         return Data(_in_default_float(train), groups, _in_default_float(test))
 
@@ -58,15 +61,27 @@ def quadratic() -> Task:
     def smallest(batch):
         return float(batch["curvature"].mean(0).min())
 
+    def reweighted(data, weights):
+        curvature = weights[:, None] * data.train["curvature"]
+        test = _quadratic_test(curvature, data.train["target"])
+        return jax.tree.map(lambda x: x.astype(data.test["optimum"].dtype), test)
+
     bounds = _curvature.Curvature(
         largest=lambda batch: float(batch["curvature"].mean(0).max()),
         smallest=smallest,
         of_worker=smallest,
         evaluate=evaluate,
         of_gap=lambda test: float(test["curvature"].max()),
+        reweighted=reweighted,
     )
     _curvature.declare(loss, bounds)
     return Task("heterogeneous quadratic", init, loss, data, evaluate)
+
+
+def _quadratic_test(curvature: np.ndarray, target: np.ndarray) -> dict[str, np.ndarray]:
+    """Return the curvature and the optimum [d] of the mean loss of samples [N, d]."""
+    optimum = (curvature * target).sum(0) / curvature.sum(0)
+    return {"curvature": curvature.mean(0), "optimum": optimum}
 
 
 def logistic() -> Task:
@@ -103,9 +118,9 @@ def breast_cancer() -> Task:
 
     The model is logistic regression with an l2 penalty of 1/569 and no bias.
     ``sharding: label`` sorts by diagnosis. ``evaluate`` reports the distance to the
-    optimum of all samples (``theory.stored_optimum``) and the excess loss. All workers
-    get the same number of samples; the few that are left over are not used for
-    training, but the optimum includes them.
+    optimum and the excess loss. All workers get the same number of samples; the few
+    that are left over count neither in training nor in these metrics. The optimum of
+    all samples is ``theory.stored_optimum``.
     """
     return _dataset_task("breast cancer", 30, 569, "breast_cancer")
 
@@ -175,6 +190,8 @@ def _logistic_task(title: str, dim: int, decay: float, data: Any) -> Task:
         slope = jax.nn.sigmoid(-(test["rows"] @ test["optimum"]))
         change = -(test["rows"] @ difference)
         excess = jnp.log1p(slope * jnp.expm1(change)) - slope * change
+        if "weights" in test:
+            excess *= test["weights"]
         squared = jnp.sum(difference**2)
         return {
             "distance_to_optimum": jnp.sqrt(squared),
@@ -183,7 +200,21 @@ def _logistic_task(title: str, dim: int, decay: float, data: Any) -> Task:
 
     def smoothness(batch):
         rows = batch["rows"]
+        if "weights" in batch:
+            rows = np.sqrt(batch["weights"])[:, None] * rows
         return _curvature.largest_eigenvalue(rows) / (4 * len(rows)) + decay
+
+    def reweighted(data, weights):
+        from scipy.sparse import csr_matrix
+
+        rows = data.train["rows"]
+        problem = csr_matrix(rows, dtype=float), np.ones(len(rows)), decay, weights
+        optimum = _libsvm_losses.minimize(_libsvm_losses.Logistic(), *problem)
+        return {
+            "rows": rows,
+            "weights": weights.astype(rows.dtype),
+            "optimum": optimum.astype(rows.dtype),
+        }
 
     bounds = _curvature.Curvature(
         largest=smoothness,
@@ -191,6 +222,7 @@ def _logistic_task(title: str, dim: int, decay: float, data: Any) -> Task:
         of_worker=lambda batch: decay,
         evaluate=evaluate,
         of_gap=smoothness,
+        reweighted=reweighted,
     )
     _curvature.declare(loss, bounds)
     return Task(title, init, loss, data, evaluate)

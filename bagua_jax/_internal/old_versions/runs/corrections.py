@@ -126,6 +126,7 @@ _REVISED = {
     "algorithm.revise_variance": True,
 }
 _TABLE = {"task": r"(?i)^table\b|\.(csv|tsv|txt)$"}
+_WITH_OPTIMUM = "libsvm", "logistic", "quadratic", "breast_cancer", "adult"
 _ON_CPUS = {"environment.devices": "'cpu'"}
 _ON_ACCELERATORS = {"environment.devices": r"(\[|, )'(?!cpu')"}
 _ON_DEVICES = {"where": ("devices", "processes"), "has_server": False}
@@ -174,6 +175,12 @@ ROWS = (
         "0.17",
         "a column of ids among the features, which can give the label away",
         {"table.features": r"(?i:'(.*[ _])?(id|idx|index|nr|row)')|[a-z]I[Dd]'"},
+    ),
+    Correction(
+        "0.17",
+        "a gap and an optimum of all samples, which is not the objective of unequal "
+        "clients or of a split that leaves samples out",
+        {"task": _WITH_OPTIMUM, "may_weigh_samples_unequally": True},
     ),
     # --- 0.14 ---
     Correction(

@@ -106,6 +106,23 @@ def has_idle_clients(run: Facts) -> bool:
 
 
 @_derived
+def may_weigh_samples_unequally(run: Facts) -> bool:
+    """Whether the objective of a task with an optimum may not be its samples' mean."""
+    workers = run["workers"]
+    rule, _, argument = (run["sharding"] or "iid").rstrip(") ").partition("(")
+    if ":" in rule:  # a custom split can also leave out or repeat samples
+        return True
+    # The other tasks have a multiple of the workers, and libsvm's is not stored.
+    samples = {"breast_cancer": 569, "adult": 45_222, "libsvm": workers}
+    count = samples.get(run["task"].partition("(")[0], 64 * workers)
+    if rule not in ("shards", "dirichlet_classes"):
+        return count % workers > 0
+    weighting = run["weighting"] or ("size" if run["local_epochs"] else "equal")
+    is_even = rule == "shards" and not count % (workers * float(argument))
+    return workers > 1 and weighting == "equal" and not is_even
+
+
+@_derived
 def has_text_arguments(run: Facts) -> bool:
     return any(isinstance(x, str) for k, x in run["algorithm"].items() if k != "name")
 

@@ -12,6 +12,7 @@ from jax.flatten_util import ravel_pytree
 from bagua_jax import asynchrony
 from bagua_jax._internal.jaxprs import seeded
 from bagua_jax.experiments._config import Run
+from bagua_jax.experiments._setup.data import objective
 from bagua_jax.experiments._setup.data.feed import feed
 from bagua_jax.experiments._step import evaluation
 from bagua_jax.experiments._store import client_results, integrity
@@ -51,7 +52,9 @@ def averaged(
     """
     initial = seeded.call(task.params_and_state, jax.random.key(run.seed))
     vector, unravel = ravel_pytree(initial)
-    judge = evaluation.judge_of(run, task, feed(run, data).batch_size)
+    batches = feed(run, data)
+    judge = evaluation.judge_of(run, task, batches.batch_size)
+    test = objective.test_data(task, batches, data)
     by_client = ByClient(clients_of(data))
     n = run.workers
     found = read_all_worker_files(run, folder, vector.size)
@@ -73,7 +76,7 @@ def averaged(
             **evaluation.measure(
                 judge,
                 params,
-                data.test,
+                test,
                 state,
                 stacked=True,
                 each_worker=False,

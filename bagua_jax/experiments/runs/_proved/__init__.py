@@ -16,10 +16,6 @@ from bagua_jax.experiments.runs._theory import Records
 from bagua_jax.theory._proofs.period import Problems
 
 _OF_DRAWS = "the bound is on the mean over draws, so one seed can be above it"
-_OTHER_OPTIMUM = (
-    "the bound levels off, because the workers' mean loss has another optimum than the "
-    "task: shards differ in size, or some samples are left out"
-)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -28,12 +24,14 @@ class Proved:
 
     Attributes:
         records: their mean. A metric ends where rounding stops one of the runs.
+        speeds: by metric, s of the slowest run: it falls like exp(-s step).
         rounding: by metric, the level at which rounding stops a run.
         problems: the class of losses of each seed.
         assumptions: further ones, in words.
     """
 
     records: Records
+    speeds: dict[str, float]
     rounding: dict[str, float]
     problems: tuple[Problems, ...]
     assumptions: tuple[str, ...]
@@ -52,6 +50,7 @@ def of(runs: Sequence[Result]) -> Proved:
     stopped = {key for own in each for key in own.rounding}
     return Proved(
         records=_mean([own.records for own in each]),
+        speeds={key: min(x.speeds[key] for x in each) for key in each[0].speeds},
         rounding={key: max(x.rounding.get(key, 0) for x in each) for key in stopped},
         problems=tuple(own.problems[0] for own in each),
         assumptions=tuple(dict.fromkeys(x for own in each for x in own.assumptions)),
@@ -88,11 +87,8 @@ def _of_run(done: Result) -> Proved:
         )
     return Proved(
         records=found,
+        speeds={k: bound.speed * x.power / 2 for k, x in measured.metrics.items()},
         rounding=rounding,
         problems=(measured.problems,),
-        assumptions=(
-            *bound.assumptions,
-            *[_OF_DRAWS] * bound.is_random,
-            *[_OTHER_OPTIMUM] * measured.has_other_optimum,
-        ),
+        assumptions=(*bound.assumptions, *[_OF_DRAWS] * bound.is_random),
     )

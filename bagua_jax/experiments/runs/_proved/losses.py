@@ -1,8 +1,8 @@
 """The workers' losses of a run: their constants, their optimum, and the start.
 
-A method rests at the optimum of the workers' mean loss. That is not the task's optimum
-if shards differ in size or leave samples out. So it is found here, in float64, and the
-norm of its gradient bounds how far the result is from the true one.
+A method rests at the optimum of the workers' mean loss. The task has that in the run's
+precision, so it is refined here in float64. The norm of its gradient bounds how far the
+result is from the true one.
 """
 
 import dataclasses
@@ -19,7 +19,7 @@ from jax.flatten_util import ravel_pytree
 from bagua_jax._internal.patches.numpy_constants import enable_x64
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._digests import caches
-from bagua_jax.experiments._setup.data import inputs
+from bagua_jax.experiments._setup.data import inputs, objective
 from bagua_jax.experiments._setup.data.feed import Feed
 from bagua_jax.experiments._step import gradients, program
 from bagua_jax.experiments.tasks import Task, _curvature, _from_loss
@@ -54,7 +54,6 @@ class Losses:
         problems: a class that has each worker's loss.
         start: of the run.
         metrics: by their keys in the records.
-        has_other_optimum: whether the task measures from another point.
         size: the loss at the optimum, if the task subtracts it for the gap; else 0.
         is_single: whether the loss computes in float32 at best.
     """
@@ -62,7 +61,6 @@ class Losses:
     problems: Problems
     start: Start
     metrics: dict[str, Metric]
-    has_other_optimum: bool
     size: float
     is_single: bool
 
@@ -83,7 +81,7 @@ def require_covered(task: Task, batches: Feed) -> None:
         )
     elif curvature.smallest is None:
         raise ValueError("its loss is not convex. Use nonconvex=0")
-    elif task.evaluate is not curvature.evaluate or task.weight:
+    elif not _curvature.is_intact(task):
         raise ValueError(
             "its task has another evaluate or weight than the one that its constants "
             "are for. Replace only init or data"
@@ -121,7 +119,7 @@ def of(run: Run, given: inputs.Inputs, batches: Feed) -> Losses:
 def _measure(run: Run, given: inputs.Inputs, batches: Feed, first: Any) -> Losses:
     task = given.task
     problem = _from_loss.problem_of(task)
-    test = _wide(given.data.test)
+    test = _wide(objective.test_data(task, batches, given.data))
     smoothness, mu, of_gap = _constants(task, batches, test)
     vector, tree = ravel_pytree(first)
     of_worker = gradients.gradient(run, task, jax.value_and_grad)
@@ -162,13 +160,10 @@ def _measure(run: Run, given: inputs.Inputs, batches: Feed, first: Any) -> Losse
     metrics = {f"eval/{name}": Metric(root + slope * miss, slope, 2)}
     if DISTANCE.removeprefix("eval/") in at_rest:
         metrics[DISTANCE] = Metric(away + miss, 1.0, 1)
-    used = np.sort(np.concatenate(batches.members))
-    has_all = np.array_equal(used, np.arange(len(given.data.labels)))
     return Losses(
         problems=Problems(run.workers, smoothness, mu, False),
         start=start,
         metrics=metrics,
-        has_other_optimum=not (batches.is_equal and has_all) and away > miss,
         size=size if problem else 0.0,
         is_single=is_single,
     )

@@ -73,9 +73,7 @@ def of(
             is_rounded = is_above & is_explained & (excess > _VISIBLE * falling)
             if is_rounded.any():
                 end = max(1, is_rounded.argmax())
-                level = excess[is_rounded].max()
-                if level > metric.offset * losses.has_other_optimum:
-                    rounding[key] = float(level**metric.power)
+                rounding[key] = float(excess[is_rounded].max() ** metric.power)
         columns[key] = roots[:end] ** metric.power
     records = [
         {"step": step} | {key: float(x[k]) for key, x in columns.items() if k < len(x)}

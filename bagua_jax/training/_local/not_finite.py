@@ -3,20 +3,23 @@
 import collections
 import functools
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from bagua_jax._internal import warning
+from bagua_jax._internal import remainders, warning
 from bagua_jax._internal.workarounds import fusion
 from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors import numerics
 from bagua_jax.training._local.analysis.ties import Ties
 from bagua_jax.training._local.arrays import trees
+from bagua_jax.training._local.endings import Ending, Tape
 
+# Copying smaller parameters costs less than compiling the end of their step twice.
+_LARGE_SIZE = 2**14
 _UNDONE = (
     "It keeps their old values, so the other workers are not affected. If this "
     "repeats, check its data and the learning rate."
@@ -24,12 +27,42 @@ _UNDONE = (
 _REPORTED = "Its next exchange raises an error, unless step.replace repairs them first."
 
 
+class Group(NamedTuple):
+    """The leaves of the state in which an element of a parameter is restored."""
+
+    leaves: list[int]  # the parameter, its moments, and its followers
+    moments: int  # their number
+
+
+def groups(stacked: Sequence[bool], params: Sequence[int], ties: Ties) -> list[Group]:
+    """Return the group of each parameter, without leaves that all workers share."""
+    found = []
+    for p, moments, followers in zip(params, ties.moments, ties.followers, strict=True):
+        moments = [k for k in moments if stacked[k]]
+        followers = [k for k in followers if stacked[k]]
+        found.append(Group([p, *moments, *followers], len(moments)))
+    return found
+
+
+def tape_for(old: Sequence[jax.Array], groups: Sequence[Group]) -> Tape:
+    """Return a tape for the large parameters that share no leaf with another one."""
+    owners = collections.Counter(k for group in groups for k in group.leaves)
+    return Tape(
+        [
+            [old[k] for k in group.leaves]
+            for group in groups
+            if old[group.leaves[0]].size >= _LARGE_SIZE
+            if all(owners[k] == 1 for k in group.leaves)
+        ]
+    )
+
+
 def undo(
     old: Sequence[jax.Array],
     new: Sequence[jax.Array],
     stacked: Sequence[bool],
-    params: Sequence[int],
-    ties: Ties,
+    groups: Sequence[Group],
+    tape: Tape,
 ) -> tuple[list[jax.Array], jax.Array]:
     """Give elements that a step has ruined their old values again.
 
@@ -44,28 +77,30 @@ def undo(
         old: the arrays of one worker's state before the step.
         new: the arrays after it.
         stacked: for each array, whether it can differ between workers.
-        params: the indices of the parameters.
-        ties: the leaves that belong to each of them.
+        groups: the leaves that belong to each parameter.
+        tape: from :func:`tape_for`, after the step has run on it.
 
     Returns:
         The arrays, and [] bool: whether an element was ruined.
     """
-    kept, flags, tied = list(new), [], set(params)
-    for p, moments, followers in zip(params, ties.moments, ties.followers, strict=True):
-        moments = [k for k in moments if stacked[k]]
-        group = [p, *moments, *(k for k in followers if stacked[k])]
-        restored, flag = _finite_or_old(
-            [kept[k] for k in group],
-            [old[k] for k in group],
-            new[p],
-            [(new[k], old[k]) for k in moments],
-        )
-        for k, x in zip(group, restored, strict=True):
+    kept = list(new)
+    flags = []
+    for group in groups:
+        before = [old[k] for k in group.leaves]
+        after = [new[k] for k in group.leaves]
+        current = [kept[k] for k in group.leaves]
+        if found := tape.ending(before, after):
+            ending, inputs = found
+            inputs = list(map(jnp.asarray, inputs))
+            restored, flag = _undo_ending(before, after, inputs, ending, group.moments)
+        else:
+            restored, flag = _undo_afterwards(before, after, current, group.moments)
+        for k, x in zip(group.leaves, restored, strict=True):
             kept[k] = x
         flags.append(flag)
-        tied.update(group)
     failed = functools.reduce(jnp.logical_or, flags)
-    shapes = {new[p].shape for p in params}
+    tied = {k for group in groups for k in group.leaves}
+    shapes = {new[group.leaves[0]].shape for group in groups}
     for k, x in enumerate(new):
         if k not in tied and stacked[k] and trees.is_float(x):
             is_bad = failed & ~numerics.is_finite(x)
@@ -74,20 +109,68 @@ def undo(
     return kept, failed
 
 
+def _ruined(old: list, new: list, moments: int) -> jax.Array:
+    """Return for each element of a group whether the step has ruined it."""
+    is_bad = ~numerics.is_finite(new[0])
+    for k in range(1, 1 + moments):
+        is_bad |= ~numerics.is_finite(new[k]) & numerics.is_finite(old[k])
+    return is_bad
+
+
+def _any(mask: jax.Array) -> jax.Array:
+    """Return ``jnp.any(mask)``, for which CPUs need four times as long."""
+    if mask.size < _LARGE_SIZE:
+        return jnp.any(mask)
+    return lax.platform_dependent(
+        mask, cpu=lambda mask: mask.astype(jnp.uint8).max() != 0, default=jnp.any
+    )
+
+
 @traced_once
-def _finite_or_old(
-    new: list, old: list, param: jax.Array, moments: list
+def _undo_afterwards(
+    old: list, new: list, current: list, moments: int
 ) -> tuple[list, jax.Array]:
-    """Restore the ruined elements; also return whether there were any."""
-    is_bad = ~numerics.is_finite(param)
-    for after, before in moments:
-        is_bad |= ~numerics.is_finite(after) & numerics.is_finite(before)
-    is_bad = fusion.materialize(is_bad)
-    kept = [jnp.where(is_bad, a, b) for a, b in zip(old, new, strict=True)]
+    """Restore the ruined elements in ``current``; also return whether there were any.
+
+    On CPUs the old and the new arrays are then in memory together.
+    """
+    is_bad = fusion.materialize(_ruined(old, new, moments))
+    kept = [jnp.where(is_bad, a, b) for a, b in zip(old, current, strict=True)]
     # Without the barrier, XLA's GPU compiler moves the choice into the kernel of the
     # reduction, which is one more pass over the model.
     kept, is_bad = lax.optimization_barrier((kept, is_bad))
-    return kept, jnp.any(is_bad)
+    return kept, _any(is_bad)
+
+
+@traced_once
+def _undo_ending(
+    old: list, new: list, inputs: list, ending: Ending, moments: int
+) -> tuple[list, jax.Array]:
+    """Do :func:`_undo_afterwards`, but on CPUs in place.
+
+    A kernel has only one output there. So a first pass computes the end of the step
+    only to find the ruined elements, and further passes overwrite the other elements.
+    Each reads the arrays that are written already, and needs no copy of their old ones.
+    """
+
+    def ruined(old, inputs):
+        return _ruined(old, ending.run(inputs), moments)
+
+    def in_place():
+        is_bad = fusion.compile_separately(ruined, old, inputs)
+        kept = ending.run(inputs, lambda k, x: jnp.where(is_bad, old[k], x))
+        return kept, _any(is_bad)
+
+    def computed_once():
+        stored = fusion.materialize(new, is_private=True)
+        return _undo_afterwards(old, stored, stored, moments)
+
+    # CPUs round after each narrow operation, which takes longer than a copy.
+    is_mostly_narrow = 2 * sum(map(remainders.is_narrow, old)) > len(old)
+    return lax.platform_dependent(
+        cpu=computed_once if is_mostly_narrow else in_place,
+        default=lambda: _undo_afterwards(old, new, new, moments),
+    )
 
 
 @jax.jit(inline=True)

@@ -14,6 +14,7 @@ from bagua_jax.training._local.analysis import marks
 from bagua_jax.training._local.analysis.batches import Input
 from bagua_jax.training._local.analysis.tracing import Traced
 from bagua_jax.training._local.arrays import placing, trees
+from bagua_jax.training._local.endings import NO_TAPE
 from bagua_jax.training._local.state.layout import Arrays, Layout
 from bagua_jax.training._local.worker import Worker
 from bagua_jax.training._per_worker import convolutions
@@ -135,14 +136,16 @@ class Program:
     def _on_one_worker(self, index: jax.Array, *args: Any) -> list:
         """Run the step; return whether it has failed, and its outputs."""
         layout, old = self._layout, args[: len(self._layout.stacked)]
-        worker = Worker(self._flow, index, is_vmapped=layout.workers.mesh is None)
+        groups = not_finite.groups(layout.stacked, layout.params.indices, layout.ties)
+        tape = not_finite.tape_for(old, groups) if self._undoes else NO_TAPE
+        is_vmapped = layout.workers.mesh is None
+        worker = Worker(self._flow, index, is_vmapped, tape=tape)
         outputs = list(
             map(jnp.asarray, worker.run(self._jaxpr, args, self._found.inputs))
         )
         new = [jnp.asarray(x, y.dtype) for x, y in zip(outputs, old, strict=False)]
-        params = layout.params.indices
         if self._undoes:
-            new, failed = not_finite.undo(old, new, layout.stacked, params, layout.ties)
+            new, failed = not_finite.undo(old, new, layout.stacked, groups, tape)
         else:
             failed = not_finite.is_in([new[k] for k in layout.ties.masters])
         return [failed, *new, *outputs[len(old) :]]

@@ -23,9 +23,11 @@ from bagua_jax.training._local import inner_maps
 from bagua_jax.training._local.analysis.marks import Flow
 from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.checks import forks
+from bagua_jax.training._local.endings import NO_TAPE, Tape
 from bagua_jax.training._per_worker import meshes
 
 _WITHOUT_VMAP_RULE = ("ragged_dot_general", "custom_partitioning")
+_ON_TAPE = kinds.ELEMENTWISE | {"broadcast_in_dim"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,6 +39,7 @@ class Worker:
     is_vmapped: bool
     # Inside a shard_map of the step: the name of the vmap that replaces a mesh axis.
     vmaps: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    tape: Tape = NO_TAPE  # gets the operations outside of loops and branches
 
     def run(self, closed: Any, args: Sequence[Any], marks: Sequence[int]) -> list:
         """Return the outputs of a jaxpr, given its inputs and their marks."""
@@ -60,9 +63,10 @@ class Worker:
     def _equation(self, eqn: Any, xs: list, marks: Sequence[int]) -> Sequence[Any]:
         name, params = eqn.primitive.name, dict(eqn.params)
         if name in ("sharding_constraint", "reshard"):
-            return [_constrain(xs[0], params.get("sharding") or params["dst_sharding"])]
+            sharding = params.get("sharding") or params["dst_sharding"]
+            return [self._constrain(xs[0], sharding)]
         if name == "device_put" and any(map(_is_on_mesh, params["devices"])):
-            return list(map(_constrain, xs, params["devices"]))
+            return list(map(self._constrain, xs, params["devices"]))
         if isinstance(form := forms.nested(eqn), forms.Known):
             return self._nested(form, xs, marks)
         if (outputs := inner_maps.collective(eqn, xs, self.vmaps)) is not None:
@@ -75,6 +79,8 @@ class Worker:
         params = eqn.primitive.get_bind_params(params)
         if lookups.may_abort(eqn):
             return [lookups.run(eqn, xs, params)]
+        if name in _ON_TAPE and not eqn.primitive.multiple_results:
+            return [self.tape.run(eqn.primitive.bind, *xs, **params)]
 
         def bind(*xs):
             return eqn.primitive.bind(*xs, **params)
@@ -85,14 +91,22 @@ class Worker:
         )
         return outputs if eqn.primitive.multiple_results else [outputs]
 
+    def _constrain(self, x: Any, sharding: Any) -> Any:
+        if not _is_on_mesh(sharding):
+            return x
+        return self.tape.run(_constrain, x, sharding=sharding)
+
     def _own_keys(self, keys: jax.Array) -> jax.Array:
         if keys.ndim:
             return jax.vmap(self._own_keys)(keys)
         return jax.random.fold_in(keys, self.index)
 
     def _nested(self, form: forms.Known, xs: list, marks: Sequence[int]) -> list:
+        is_inlined = isinstance(form, forms.Call)
+        worker = self if is_inlined else dataclasses.replace(self, tape=NO_TAPE)
+
         def run(body, xs):
-            outputs = self.run(body, xs, form.inputs_of(body, marks))
+            outputs = worker.run(body, xs, form.inputs_of(body, marks))
             # XLA refuses branches that end in different sharding constraints.
             if isinstance(form, forms.Cond) and any(map(_has_constraint, form.bodies)):
                 return lax.optimization_barrier(outputs)
@@ -107,8 +121,9 @@ class Worker:
             case forms.ShardMap():
                 return inner_maps.run(form, run_shard, self.index, xs)
             case forms.Call() if form.in_shardings or form.out_shardings:
-                outputs = run(form.body, list(map(_constrain, xs, form.in_shardings)))
-                return list(map(_constrain, outputs, form.out_shardings))
+                xs = list(map(self._constrain, xs, form.in_shardings))
+                outputs = run(form.body, xs)
+                return list(map(self._constrain, outputs, form.out_shardings))
             case _ if self.flow.is_fork(form, marks):
                 with jax.named_scope(forks.SCOPE):
                     return jaxprs.rebuild(form, run, xs)
@@ -150,10 +165,8 @@ def _is_on_mesh(sharding: Any) -> bool:
     return isinstance(sharding, NamedSharding)
 
 
-def _constrain(x: Any, sharding: Any) -> Any:
+def _constrain(x: Any, sharding: NamedSharding) -> Any:
     """Apply a sharding of the step to the axes inside a worker."""
-    if not _is_on_mesh(sharding):
-        return x
     if sharding.memory_kind == "pinned_host":
         raise ValueError(
             "local_training: the step must keep its arrays on the devices, but it "

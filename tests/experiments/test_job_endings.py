@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from bagua_jax._internal.system import machine
+from bagua_jax.experiments import load
 from bagua_jax.experiments._cli.sweeps import sbatch
 from bagua_jax.experiments._jobs import recovery
 from bagua_jax.experiments._reports import sweep as tables
@@ -168,7 +169,9 @@ def test_a_job_goes_on_with_changed_data_and_notes_it(command, lab, monkeypatch)
     assert "graph.csv changed after this job was submitted" in log.read_text()
 
 
-def test_a_requeued_run_without_a_copy_has_seen_two_versions(command, monkeypatch):
+def test_a_requeued_run_without_a_copy_asks_before_it_mixes_two_versions(
+    command, monkeypatch
+):
     def interrupt(phase, label, step=0):
         if step > 4:
             raise KeyboardInterrupt
@@ -180,6 +183,8 @@ def test_a_requeued_run_without_a_copy_has_seen_two_versions(command, monkeypatc
     Path("job_parts/scale.py").write_text("FACTOR = 0.5")
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     status, said = command("run config.yaml")
+    assert status == 1 and "scale.py changed since the job began" in said
+    status, said = command("run config.yaml --reuse")
     assert status == 0 and "continues after step 4" in said
     assert "has seen two versions" in Path("runs/small/report.html").read_text()
 
@@ -261,7 +266,9 @@ def test_the_run_in_which_a_job_has_failed_is_tried_last(command):
     _, said = command(report)
     (name,) = re.findall("(.*): failed: ", said)
     command(printed(said))
-    assert f"2 of 2  {name}" in command(f"{line_of_job()} --part 0/1")[1]
+    assert command(f"{line_of_job()} --part 0/1")[0] == 0
+    last = max(load("runs"), key=lambda x: (x.folder / "summary.json").stat().st_mtime)
+    assert f"batch {last.settings['batch_size']}," in name
 
 
 # --- the submission ---

@@ -49,7 +49,7 @@ def _by_data(run: Run) -> tuple:
 
 
 def located(runs: Sequence[Run]) -> list[Run]:
-    """Return :func:`.sameness.located` of each run, and load equal data only once."""
+    """Return :func:`.decisions.located` of each run, and load equal data only once."""
     from bagua_jax.experiments._reuse import decisions
 
     found = {run.folder: decisions.located(run) for run in sorted(runs, key=_by_data)}

@@ -74,7 +74,6 @@ class Tape:
 
     def __init__(self, groups: Sequence[Sequence[Any]]):
         """Take the old arrays of each parameter; no array may be in two groups."""
-        self._groups = groups
         self._shapes = {group[0].shape for group in groups}
         self._entries: dict[int, _Entry] = {}
         self._sources = {
@@ -86,6 +85,8 @@ class Tape:
     def run(self, function: Callable[..., Any], *xs: Any, **options: Any) -> Any:
         """Call an elementwise function or a broadcast, and record it if it fits."""
         output = function(*xs, **options)
+        if not self._shapes:
+            return output
         shape = jnp.shape(output)
         if shape not in self._shapes or any(output is x for x in xs):
             return output

@@ -19,11 +19,14 @@ from local_steps import (
     distance,
     make_mesh,
     put,
+    start,
     train,
+    trainer,
     wrap,
 )
 
 from bagua_jax import Workers, algorithms, compressors, saving, wire
+from bagua_jax.training._local.arrays import pieces
 
 
 def adam_step(state, x):
@@ -286,3 +289,17 @@ def test_small_moves_of_narrow_parameters_add_up(where, dtype):
     unit = float(jnp.finfo(dtype).eps)
     state, *_ = train(step, dtype(1.5), [np.float32([unit, 0, 0, 0])] * 40)
     assert float(step.average(state)) == 1.5 - 10 * unit
+
+
+def test_a_state_with_many_arrays_starts_in_several_programs(monkeypatch):
+    mesh = make_mesh()
+    first, x = start(mesh), put(BATCHES[0], mesh, ROWS)
+    whole = wrap(trainer(mesh), mesh).init(first, x)
+    monkeypatch.setattr(pieces, "_RESULTS", 5)
+    step = wrap(trainer(mesh), mesh)
+    state = step.init(first, x)
+    for a, b in zip(jax.tree.leaves(state), jax.tree.leaves(whole), strict=True):
+        assert a.sharding == b.sharding and jax.typeof(a) == jax.typeof(b)
+        np.testing.assert_array_equal(a, b)
+    step(state, x)
+    assert distance(step.init(first, x), whole) == 0  # the step has donated only copies

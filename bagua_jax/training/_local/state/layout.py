@@ -20,6 +20,7 @@ from bagua_jax._internal.selecting import Selection
 from bagua_jax.training._local.analysis.ties import Ties
 from bagua_jax.training._local.analysis.tracing import Ordinary
 from bagua_jax.training._local.arrays import placing, trees
+from bagua_jax.training._local.arrays.pieces import InPieces
 from bagua_jax.training._local.checks import algorithm_checks
 from bagua_jax.training._local.state import by_node, shares
 from bagua_jax.training._local.state.exchange import Exchange
@@ -121,8 +122,10 @@ class Layout:
         self.shardings = self._shardings(on_devices, specs)
         self.at_home = self._shardings(self.on_home, specs)
         here = self.shardings._replace(exchange=[]) if self.is_apart else self.shardings
-        self._start = self._jit(self._broadcast, here)
-        self._start_exchange = self._jit(self._init_exchange, self.shardings.exchange)
+        self._start = self._jit(self._broadcast, here, InPieces)
+        self._start_exchange = self._jit(
+            self._init_exchange, self.shardings.exchange, InPieces
+        )
         self._mean = self._jit(self._average, self.inner)
         self._mean_masters = self._jit(
             self._average_masters, [self.shardings.each[k] for k in ties.masters]
@@ -400,10 +403,8 @@ class Layout:
         exact = self.exact(arrays.each, arrays.remainder)
         return [jnp.broadcast_to(mean(x), x.shape) for x in exact]
 
-    def _jit(self, fn: Callable[..., Any], shardings: Any) -> Any:
-        return jax.jit(
-            fn, out_shardings=None if self.workers.mesh is None else shardings
-        )
+    def _jit(self, fn: Callable[..., Any], shardings: Any, jit: Any = jax.jit) -> Any:
+        return jit(fn, out_shardings=None if self.workers.mesh is None else shardings)
 
 
 def mean(x: jax.Array) -> jax.Array:

@@ -61,7 +61,7 @@ test-core: PATHS = $(call with-examples,algorithms compressors primitives topolo
 test-steps: PATHS = $(call with-examples,training experimental wire planning)
 test-processes: PATHS = $(call with-examples,asynchrony elastic processes)
 test-lab: PATHS = $(call with-examples,experiments theory virtual network) tests/notebooks \
-    experiments $(wildcard tests/test_benchmark*.py)
+    $(wildcard experiments/*.py tests/test_benchmark*.py)
 test-release: PATHS = tests/compatibility tests/laptops tests/packaging \
     $(patsubst %,tests/test_%.py,api_page ci come_from docs imports public readme recipes sets site trainers your_script your_script_nnx)
 
@@ -99,7 +99,7 @@ quick: $(DEV)
 	$(BIN)/pytest $(IN_TWO) $(if $(filter ci,$(SET)),,--allow-deprecations) $(call marked,quick)
 
 test-ci: $(DEV)
-	$(BIN)/pytest $(IN_THREE) --doctest-modules $(RESUME) $(ARGS) tests bagua_jax experiments
+	$(BIN)/pytest $(IN_THREE) --doctest-modules $(RESUME) $(ARGS) tests bagua_jax $(wildcard experiments/*.py)
 
 test-all:
 	@cluster=test-cluster; tests/cluster/slurm.sh check || cluster=; \

@@ -250,8 +250,8 @@ MUTATIONS = {
     "trackers keep their last gradient": Mutation(
         "gradient_tracking does not subtract it",
         "bagua_jax/algorithms/gradient_tracking.py",
-        "correction=correction)",
-        "correction=mixed)",
+        "correction=correction,",
+        "correction=mixed,",
         f"{_ALGORITHMS}/test_equations.py -k tracking",
     ),
     "a sum instead of Adasum": Mutation(
@@ -522,8 +522,8 @@ MUTATIONS = {
     "island without schedules": Mutation(
         "an island checks a schedule as if it were a number",
         "bagua_jax/asynchrony/islands.py",
-        "if value is None or callable(value):",
-        "if value is None:",
+        "if not (value is None or callable(value)):",
+        "if value is not None:",
         "tests/asynchrony/test_islands.py -k the_outer_learning_rate_may_be_a",
     ),
     "waiting after a failure": Mutation(

@@ -23,7 +23,6 @@ KEYS = re.compile(
 OTHERS = {
     "_advice/wire.py": "prints a count of its own",
     "_config/claims.py": "a claim names a key, and configs cannot import runs",
-    "_advice/catalog/survey.py": "the same",
     "_advice/catalog/lists.py": "the same",
 }
 LATE = {"name": "gradient_allreduce", "label": "late", "wait": {"first": 1}}

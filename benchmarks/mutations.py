@@ -250,8 +250,8 @@ MUTATIONS = {
     "trackers keep their last gradient": Mutation(
         "gradient_tracking does not subtract it",
         "bagua_jax/algorithms/gradient_tracking.py",
-        "correction=correction,",
-        "correction=mixed,",
+        "State(count, correction, residual, None)",
+        "State(count, mixed, residual, None)",
         f"{_ALGORITHMS}/test_equations.py -k tracking",
     ),
     "a sum instead of Adasum": Mutation(
@@ -374,7 +374,7 @@ MUTATIONS = {
         "from bagua_jax.experiments.tasks.data import Data\n",
         "from bagua_jax.experiments._reports import terminal\n"
         "from bagua_jax.experiments.tasks.data import Data\n",
-        "tests/test_imports.py -k rooms",
+        "tests/test_imports.py -k between_the_folders",
     ),
     # --- the two doors
     "a sum in groups is taken for a whole one": Mutation(

@@ -69,7 +69,7 @@ def write(
         failures: an error message for each run that did not finish.
         console: prints the tables.
         clock: network and compute time for predicted seconds.
-        headline: line above the table; by default experiment and task.
+        headline: title in results.json; by default experiment and task.
         figures: whether to draw PNG and SVG files.
     """
     if compared.results:
@@ -92,7 +92,7 @@ def _write_all(
     figures: bool,
 ) -> None:
     folder, results = Path(config.output) / config.experiment, compared.results
-    console.print(f"\n{headline}", style="bold")
+    console.print()
     runs = [result.found for result in results]
     seconds = clocks.of_results(clock, results) if clock else {}
     if simulated.has_clock(runs):

@@ -19,7 +19,7 @@ from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.settings.question import Question
 from bagua_jax.experiments._reports.tables import effect_tables, export, result_tables
 from bagua_jax.experiments._reports.tables.result_tables import Sheet
-from bagua_jax.experiments._reports.terminal import print_footnotes
+from bagua_jax.experiments._reports.terminal import Definition, print_footnotes
 from bagua_jax.experiments._reports.time_and_bytes import (
     clock,
     costs,
@@ -219,7 +219,8 @@ class Comparison:
         records = result_tables.cost_records(table, every, by, self._question.has_gains)
         written = Sheet(narrow, [*printed.notes], records)
         if table.has_seeds and not has_errors:
-            printed.notes.append("Costs are means; --table writes their errors.")
+            means = Definition("Costs are means; --table writes their errors.")
+            printed.notes.append(means.short("costs are means"))
         return printed, written
 
     def _prediction_notes(self) -> list[str]:

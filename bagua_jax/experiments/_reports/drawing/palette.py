@@ -31,6 +31,8 @@ _CONES_TO_OKLAB = np.array(
 )
 _LIGHTNESS = 0.36, 0.82  # of a thin line that is visible on white, and is not black
 _MAX_CHROMA = 0.24  # stronger colors glare
+_LEAST_FROM_BLACK = 0.5  # lightness plus chroma; a dark gray line looks black
+_SHADES_APART = 0.18  # thin lines of one hue need more
 _SAME_HUE = np.array([0.2, 1, 1])  # weights under which lightness hardly counts
 
 
@@ -55,9 +57,9 @@ def next_to(used: Collection[str]) -> str:
 
 
 def shade_of(color: str, used: Collection[str]) -> str:
-    """Return the color with the most similar hue among those that are apart."""
+    """Return the color with the most similar hue among those that are far apart."""
     colors, points = _choices()
-    (free,) = np.nonzero(_distances(points, used) >= APART)
+    (free,) = np.nonzero(_distances(points, used) >= _SHADES_APART)
     if not len(free):
         return farthest(used)
     changes = (points[free] - oklab([color])) * _SAME_HUE
@@ -102,5 +104,6 @@ def _choices() -> tuple[list[str], np.ndarray]:
     points = oklab(colors)
     lightness, a, b = points.T
     suits = (_LIGHTNESS[0] <= lightness) & (lightness <= _LIGHTNESS[1])
-    suits &= np.hypot(a, b) <= _MAX_CHROMA
+    chroma = np.hypot(a, b)
+    suits &= (chroma <= _MAX_CHROMA) & (lightness + chroma >= _LEAST_FROM_BLACK)
     return [*itertools.compress(colors, suits)], points[suits]

@@ -24,6 +24,7 @@ _CHANGE = re.compile(r"\b(reduction|improvement|decrease|saved|std|stddev)\b")
 _OBVIOUS = (
     *("accuracy", "best_accuracy", "balanced_accuracy", "f1", "auc"),
     *("loss", "training_loss", "error", "perplexity"),
+    *("gap", "excess_loss", "distance_to_optimum"),
 )
 
 

@@ -53,7 +53,7 @@ mathjax_path = "mathjax.js"
 
 SIDEBAR = {
     "Start": "install tutorials/first_transform tutorials/first_comparison "
-    "tutorials/notebook tutorials/first_study tutorials/paper",
+    "tutorials/notebook tutorials/first_study tutorials/paper tutorials/sites",
     "Train": "your_script choose per_worker adopt local_training fine_tuning "
     "checkpoints trainers own_task runs sweeps gossip federated errors "
     "own_algorithm theory",

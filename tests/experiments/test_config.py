@@ -410,7 +410,7 @@ def test_a_resolved_config_includes_default_arguments():
     (run,) = catalog.resolve(BASE)
     assert run.algorithm.arguments == {
         "bucket_bytes": 10 * 2**20,
-        "block": None,
+        "block": 128,
         "memory": None,
         "error_feedback": "none",
     }

@@ -68,6 +68,7 @@ class CompareCommand:
             and best_accuracy are derived. accuracy:sd shows standard deviations over
             seeds, in place of standard errors. If the first metric is of a validation
             set, such as val_accuracy, it chooses the best settings for test metrics.
+            In auc,f1 the first ranks the runs, and the others get a column each.
         until: Show the cost of reaching this value of the metric, such as 0.9 or 90%,
             instead of the best value that all runs reached. `end` shows the totals and
             their gains; `epoch`, `round` and `step` show the mean costs of one.

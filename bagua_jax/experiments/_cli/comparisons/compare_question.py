@@ -63,7 +63,7 @@ def ask(
     typed = command
     command = compare_axes.on_the_clock(command, runs)
     panel = Panel.read(command.panel)
-    metric = _metric(command, panel, runs)
+    metric, further = _metrics(command, panel, runs)
     machine = _machine(command)
     settings = {x.name: x for x in costs.on_machine(metric.runs, machine)}
     grid = Grid({name: setting.runs for name, setting in settings.items()})
@@ -87,6 +87,7 @@ def ask(
     has_cost |= bool(axes.stated) and not panel.has_curves
     question = Question(
         key,
+        further=further,
         tuned_by=_chooser(command, metric, runs, may_rank),
         is_goal=may_rank and bool(direction.sign(key)),
         until=until,
@@ -106,13 +107,34 @@ def ask(
         machine=machine,
         **roles,
     )
+    if further and (question.x or question.facet or not question.is_goal):
+        raise ConfigError(
+            "--metric: several metrics need a table with a row for each setting, which "
+            f"the first of them ranks; got {quote(command.metric)}. Name one metric, "
+            "or leave out the fields of --by and --panel."
+        )
     return Standings.asked(settings, grid, question)
 
 
-def _metric(
+def _metrics(
     command: CompareCommand, panel: Panel, runs: Sequence[Finished]
+) -> tuple[metrics.Metric, tuple[str, ...]]:
+    """Return the first metric of --metric, and the keys that its runs have for more."""
+    written = command.metric.removesuffix(_DEVIATION)
+    is_one = any(f"eval/{written}" in run.summary for run in runs)
+    first, *others = [written] if is_one else map(str.strip, written.split(","))
+    metric = _metric(first, command, panel, runs)
+    keys = []
+    for name in filter(None, others):
+        further = _metric(name, command, panel, metric.runs)
+        metric = dataclasses.replace(metric, runs=further.runs)
+        keys.append(further.key)
+    return metric, tuple(keys)
+
+
+def _metric(
+    name: str, command: CompareCommand, panel: Panel, runs: Sequence[Finished]
 ) -> metrics.Metric:
-    name = command.metric.removesuffix(_DEVIATION)
     is_final_loss = panel.result == TRAINING and not panel.has_curves
     if is_final_loss and name:
         raise ConfigError(

@@ -185,7 +185,7 @@ def _read(name: str, value: Any) -> Any:
             if len(several) != 2:
                 raise ConfigError(f"{name}: must be two numbers; got {quote(value)}.")
             return tuple(check_value(x, float, name) for x in several)
-        case "panel" | "network":
+        case "panel" | "network" | "metric":
             return ",".join(check_value(x, str, name) for x in several)
         case "compute":
             return value if isinstance(value, str) else check_value(value, float, name)

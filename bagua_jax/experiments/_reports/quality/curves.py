@@ -12,15 +12,18 @@ from bagua_jax.experiments._reports.quality import direction
 from bagua_jax.experiments._store import series
 from bagua_jax.experiments.runs.finished import Finished
 
-_SPELLED_OUT = {
+IN_PAPERS = {
+    "auc": "AUC",
+    "f1": "F1",
+    "accuracy client min": "worst client's accuracy",
+    "accuracy client p10": "10th percentile of the clients' accuracy",
+    "loss client max": "worst client's loss",
+    "loss client p90": "90th percentile of the clients' loss",
+}
+"""The usual names of some metrics."""
+_SPELLED_OUT = IN_PAPERS | {
     "accuracy": "test accuracy",
     "loss": "test loss",
-    "auc": "AUC",
-    "f1": "macro F1",
-    "accuracy client min": "worst client's accuracy",
-    "accuracy client p10": "clients' accuracy, 10th percentile",
-    "loss client max": "worst client's loss",
-    "loss client p90": "clients' loss, 90th percentile",
     "consensus distance sq": "consensus distance²",
 }
 

@@ -52,6 +52,7 @@ class Question:
 
     Attributes:
         metric: a name such as ``eval/accuracy``.
+        further: metrics whose final values stand next to it, in a table of settings.
         tuned_by: the metric whose final value chooses settings, if it is another one.
         is_goal: whether ``metric`` ranks the chosen settings.
         until: the target that the user has set.
@@ -79,6 +80,7 @@ class Question:
     """
 
     metric: str
+    further: tuple[str, ...] = ()
     tuned_by: str = ""
     is_goal: bool = True
     until: float | None = None

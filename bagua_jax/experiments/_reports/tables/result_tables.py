@@ -8,7 +8,7 @@ from typing import Any
 from rich.text import Text
 
 from bagua_jax.experiments._reports.quality import percent
-from bagua_jax.experiments._reports.quality.curves import words
+from bagua_jax.experiments._reports.quality.curves import IN_PAPERS, words
 from bagua_jax.experiments._reports.results import baselines, ranking
 from bagua_jax.experiments._reports.results.pipeline import MISSED, PARTLY, UNKNOWN
 from bagua_jax.experiments._reports.results.standings import Standings
@@ -36,13 +36,31 @@ class Sheet:
 
 def metric_name(metric: str) -> str:
     """Name a metric in a header."""
-    return metric.removeprefix("eval/").replace("_", " ")
+    name = metric.removeprefix("eval/").replace("_", " ")
+    return IN_PAPERS.get(name, name)
 
 
 def final_cell(table: Standings, name: str) -> str:
     """Format the final metric of a setting."""
     mean, error, fault = table.result(name)
     return fault or percent.mean_text(table.factor, mean, error)
+
+
+def _further(table: Standings, name: str, metric: str) -> tuple[float, float]:
+    """Return the mean and the error of a further metric; NaN if a seed lacks it."""
+    runs = table.groups[name]
+    values = [None if x.summary.get("diverged") else x.summary[metric] for x in runs]
+    mean, error = seeds.over_seeds([math.nan if x is None else x for x in values])
+    return mean, error * math.sqrt(len(runs) if table.question.has_deviations else 1)
+
+
+def _further_cells(table: Standings, metric: str) -> list[str]:
+    factor = percent.factor(metric, table.runs)
+    points = (_further(table, name, metric) for name in table.settings)
+    return [
+        "-" if math.isnan(mean) else percent.mean_text(factor, mean, error)
+        for mean, error in points
+    ]
 
 
 def difference_cell(table: Standings, name: str) -> str:
@@ -164,6 +182,8 @@ def of_costs(
     cells_of[final] = [final_cell(table, name) for name in names]
     if table.differences and not by:
         cells_of[ranking.DIFFERENCE] = [difference_cell(table, name) for name in names]
+    for metric in table.question.further:
+        cells_of[metric_name(metric)] = _further_cells(table, metric)
     optional = [headers["epochs"], headers["seconds"], "steps", "seeds"]
     if {"predicted", *traffic.LINKS} & {*axes}:
         optional.append(headers["bytes"])
@@ -262,6 +282,9 @@ def cost_records(
     records = []
     for name in table.settings:
         record = _final_record(table, name)
+        for metric in table.question.further:
+            header = f"final {metric.removeprefix('eval/')}"
+            record |= with_error(table, header, *_further(table, name, metric))
         for axis in axes:
             spent = table.pipeline.point(name, table.spent(axis))[:2]
             span = "" if table.question.has_totals else " to target"

@@ -1,0 +1,56 @@
+"""The tutorial from a table with sites to a LaTeX table."""
+
+import ast
+import csv
+import re
+import shlex
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from bagua_jax.experiments import load
+
+PAGE = (Path(__file__).parents[2] / "docs/tutorials/sites.md").read_text("utf-8")
+MEAN = r"([\d.]+) (?:±|\$\\pm\$) [\d.]+"
+
+
+def blocks(language):
+    return re.findall(rf"^```{language}\n(.*?)^```", PAGE, re.M | re.S)
+
+
+@pytest.mark.release_except("FedAvg")
+@pytest.mark.parametrize("labels", ["FedAvg", "FedAvg,FedProx,SCAFFOLD"])
+def test_the_tutorial_gives_its_numbers(lab, monkeypatch, capsys, labels):
+    monkeypatch.chdir(lab.root)
+    make_csv, by_site = blocks("python")
+    exec(make_csv, {})
+    Path("sites.yaml").write_text(*blocks("yaml"))
+    sweep, compare = (shlex.split(line)[1:] for line in blocks("bash")[0].splitlines())
+    status, out, err = lab.main(*sweep, "--algorithms", labels)
+    assert (status, err) == (0, "") and "balanced" in out
+    compare[1] = "runs/sites"  # the config may have further methods
+    assert lab.main(*compare, "results.csv")[0] == 0
+    latex = Path("results.tex").read_text("utf-8")
+    assert "worst client's accuracy" in latex
+    for label in labels.split(","):
+        (written,) = re.findall(rf"^{label}.*", latex, re.M)
+        (shown,) = re.findall(rf"^\| {label} .*", PAGE, re.M)
+        found, said = (np.float64(re.findall(MEAN, x)[:2]) for x in (written, shown))
+        np.testing.assert_allclose(found, said, rtol=0.01)
+
+    rows = csv.DictReader(Path("results.csv").read_text("utf-8-sig").splitlines())
+    row = next(row for row in rows if row["run"] == "FedAvg")
+    runs = [run for run in load("runs/sites") if run.label == "FedAvg"]
+    worst = [min(run.clients("accuracy").values()) for run in runs]
+    column = "final accuracy_client_min"
+    assert float(row[column]) == pytest.approx(np.mean(worst))
+    error = np.std(worst, ddof=1) / np.sqrt(3)
+    assert float(row[f"standard error of {column}"]) == pytest.approx(error)
+
+    exec(by_site, {})
+    found, said = map(ast.literal_eval, (capsys.readouterr().out, *blocks("text")))
+    assert found == pytest.approx(said, abs=0.02)
+
+    status, _, err = lab.main(*compare, "--panel", "algorithm")
+    assert status == 2 and "several metrics need a table with a row for each" in err

@@ -250,8 +250,8 @@ MUTATIONS = {
     "trackers keep their last gradient": Mutation(
         "gradient_tracking does not subtract it",
         "bagua_jax/algorithms/gradient_tracking.py",
-        "State(count, correction, residual, None)",
-        "State(count, mixed, residual, None)",
+        "x, GradientTrackingState(count, correction,",
+        "x, GradientTrackingState(count, mixed,",
         f"{_ALGORITHMS}/test_equations.py -k tracking",
     ),
     "a sum instead of Adasum": Mutation(

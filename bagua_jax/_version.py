@@ -1,3 +1,8 @@
 """The version of the package."""
 
+import time
+
 __version__ = "0.17.0"
+
+IMPORTED_AT = time.time()
+"""A source file that is newer may differ from the code that is loaded."""

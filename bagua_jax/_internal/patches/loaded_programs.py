@@ -100,6 +100,13 @@ def replace_damaged_entries(folder: str) -> None:
     _delete_on_errors()
 
 
+def uses_own_folder() -> bool:
+    """Return whether JAX's cache is on, in a folder that a command has chosen."""
+    values = jax.config.values
+    is_on = values["jax_enable_compilation_cache"]
+    return is_on and values["jax_compilation_cache_dir"] in _own_folders
+
+
 @functools.cache
 def _delete_on_errors() -> None:
     try:

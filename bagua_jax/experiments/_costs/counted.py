@@ -1,7 +1,7 @@
 """Count the costs of a run, before training and for its summary."""
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -10,6 +10,7 @@ from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._costs import (
     clock_summary,
     communication_rounds,
+    disk_cache,
     executed,
     links,
     origins,
@@ -86,7 +87,7 @@ class Costs:
             source: the batches of the run itself, without its ancestors.
             lines: its records.
             counts: the algorithm's counter before each step.
-            text: its :meth:`program`, or the one that has trained.
+            text: the program that has trained; ``None`` to count in :meth:`program`.
             roles: of the state's leaves, if the run has a server.
             grid: shares a count with the other runs of a sweep.
 
@@ -94,8 +95,20 @@ class Costs:
             The lengths, such as ``epochs``; and the traffic, with a clock's numbers.
         """
         steps = lines[-1]["step"]
-        traffic = self._traffic(source.run, lines, counts, text, roles, grid)
-        batches, wholes, share = self.work(counts[:steps])
+        of_method = recorded.links_in(lines)
+
+        def count() -> tuple[dict[str, Any], tuple[float | None, ...]]:
+            program = text or grid.once("text", self.program)
+            facts = self._of_algorithm(source.run, program, of_method, counts)
+            return facts, self.work(counts[:steps])
+
+        if text or grid.has_several_runs:  # they share their traces anyway
+            facts, work = count()
+        else:
+            arguments = source.run.steps, steps, counts, [*of_method]
+            facts, work = disk_cache.once(self._parts, arguments, count)
+        batches, wholes, share = work
+        traffic = self._with_server(source.run, facts, of_method, roles, grid)
         epochs, by_step = self._work(source, steps, batches, wholes)
         lengths = {
             "steps": steps,
@@ -114,23 +127,31 @@ class Costs:
         )
         return {name: costs.pop(name) for name in lengths}, costs
 
-    def _traffic(
+    def _of_algorithm(
         self,
         run: Run,
-        lines: series.Records,
-        counts: Sequence[int],
         text: str | None,
-        roles: Roles | None,
-        grid: Grid,
+        of_method: Collection[str],
+        counts: Sequence[int],
     ) -> dict[str, Any]:
+        """Count the algorithm's own messages; ``run`` is without its ancestors."""
         cohort = self._parts.of_cohort
         sent = wire_facts(text, run.algorithm.arguments, cohort.shapes)
         if sent:  # a resumed run has only the rest of the warm-up
             earlier = self.run.steps - run.steps
             sent["warmup_steps"] = max(0, sent["warmup_steps"] - earlier)
-        of_method = recorded.links_in(lines)
         stated = links.link_facts(cohort, of_method) | {"wire": sent}
-        facts = executed.with_timetable(stated, text, cohort, counts)
+        return executed.with_timetable(stated, text, cohort, counts)
+
+    def _with_server(
+        self,
+        run: Run,
+        facts: dict[str, Any],
+        of_method: dict[str, np.ndarray],
+        roles: Roles | None,
+        grid: Grid,
+    ) -> dict[str, Any]:
+        """Add what a server moves, and the bytes that the method has recorded."""
         sent = facts.pop("wire")
         if roles is None:
             return {"wire": sent} | recorded.applied(facts, of_method, run)

@@ -78,7 +78,7 @@ def host_text(parts: RunParts) -> str | None:
         return None
 
 
-def _at_any_rate(parts: RunParts) -> RunParts:
+def at_any_rate(parts: RunParts) -> RunParts:
     """Fix a constant learning rate, so that the next one needs no new compilation.
 
     It does not change the messages of the library's algorithms and optimizers. Several
@@ -100,7 +100,7 @@ def _lower(parts: RunParts, workers: Workers) -> jax.stages.Lowered:
     run = parts.run
     initial = parts.shapes
     axis = workers.axis_name
-    counted = _at_any_rate(parts.of_cohort).with_task(_stand_in(parts.task))
+    counted = at_any_rate(parts.of_cohort).with_task(_stand_in(parts.task))
     init, step = functions(counted, axis)
 
     def mean(tree):

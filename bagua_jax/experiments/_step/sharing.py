@@ -42,10 +42,12 @@ class Grid:
 
     Attributes:
         places: the numbers that are inputs.
+        has_several_runs: whether it belongs to a sweep.
     """
 
     def __init__(self, runs: Sequence[Run] = (), inputs: Sequence[scalars.Place] = ()):
-        self.places = scalars.differing(runs) if len(runs) > 1 else [*inputs]
+        self.has_several_runs = len(runs) > 1
+        self.places = scalars.differing(runs) if self.has_several_runs else [*inputs]
         self._setting: object = None
         self._made: dict[Hashable, Any] = {}
 

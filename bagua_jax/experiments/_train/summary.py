@@ -63,10 +63,7 @@ def summarize(
             final[name] = next(x[name] for x in reversed(lines) if name in x)
     task = parts.task
     costs = Costs(parts)
-    text = program.text
-    is_uncounted = run.where == "simulate" or population  # it began without waiting
-    if is_uncounted and program.own is None:
-        text = grid.once("text", costs.program)
+    text = program.text  # simulations and servers begin without waiting for it
     counts = _counts(before.steps, run.steps, lines)
     roles = population.roles if population else None
     lengths, traffic = costs.of_summary(source, lines, counts, text, roles, grid)

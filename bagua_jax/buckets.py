@@ -16,8 +16,8 @@ from bagua_jax._internal.workarounds.cut_marks import mark
 from bagua_jax._internal.workarounds.fusion import (
     are_buckets_ordered,
     delay_until,
-    hide_constants,
     materialize,
+    slices,
 )
 from bagua_jax._internal.workarounds.tracing import traced_once
 
@@ -301,22 +301,14 @@ def _split_vector(
 
     Large parts are computed inside their consumers, without an intermediate vector,
     because a pass over memory costs more than compiling a kernel for each part. Small
-    parts are numerous, so compile time matters more. XLA's CPU compiler makes a kernel
-    for every slice, but only one for all parts of equal size if it does not know their
-    offsets.
+    parts are numerous, so compile time matters more.
     """
     if len(sizes) == 1:
         return [vector]
     if _are_large(sizes):
         return [*lax.split(vector, sizes)]
     vector = materialize(vector, is_private=is_private)
-    if sum(sizes) > np.iinfo(np.int32).max:
-        return [*lax.split(vector, sizes)]
-    starts = hide_constants(np.cumsum([0, *sizes[:-1]]))
-    return [
-        lax.dynamic_slice(vector, (start,), (size,), allow_negative_indices=False)
-        for start, size in zip(starts, sizes, strict=True)
-    ]
+    return slices(vector, np.cumsum([0, *sizes[:-1]]).tolist(), sizes)
 
 
 def plan(

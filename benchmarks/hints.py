@@ -32,6 +32,9 @@ LARGE = [(512, 513)] * 4
 SMALL = [(64, 65)] * 48
 WITHOUT = {
     "hide_constants": lambda numbers: [*map(jnp.int32, numbers)],
+    "slices": lambda x, starts, sizes: [
+        x[..., start : start + size] for start, size in zip(starts, sizes, strict=True)
+    ],
     "zeros_after": lambda shape, dtype, x: vary_like(jnp.zeros(shape, dtype), x),
 }
 
@@ -66,7 +69,8 @@ FEEDBACK: dict[str, Any] = {"block": None, "error_feedback": "both"}
 HINTS = {
     "averaging:keep_bitcast": mean(C.cast, "bfloat16"),
     "buckets:materialize": of("decentralized", SMALL, True),
-    "buckets:hide_constants": of("bytegrad", SMALL, block=None),
+    "buckets:slices": of("bytegrad", SMALL, block=None),
+    "primitives._bundles:slices": of("bytegrad", SMALL),
     "buckets:delay_until": of("bytegrad", LARGE * 2, block=None),
     "primitives.gossip:no_fuse": of("low_precision_decentralized", SMALL[:8], True),
     "primitives.scatter_reduce:materialize": of("bytegrad", **FEEDBACK),
@@ -77,6 +81,7 @@ HINTS = {
     ),
     "primitives._gathered:zeros_after": mean(C.sign, plan="all_gather"),
     "compressors.blockwise:materialize": of("bytegrad", block=100),
+    "compressors.blockwise:materialize_together": of("bytegrad"),
     "compressors._decoders:materialize": of("bytegrad"),
     "primitives._gathered:no_fuse": mean(
         C.cast, "bfloat16", plan="all_gather", is_simulated=True

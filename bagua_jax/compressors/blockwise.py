@@ -12,7 +12,7 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from bagua_jax._internal.arguments import require, require_choice, require_integer
-from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.fusion import materialize, materialize_together
 from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors._decoders import InBlocks
 from bagua_jax.compressors.base import (
@@ -88,7 +88,6 @@ def _anchored(low: jax.Array, high: jax.Array, top: int) -> _Anchored:
     """
     anchor = jnp.clip(0, low, high)
     sides = anchor - low, high - anchor
-    # XLA's CPU compiler makes a kernel for each division, and two for `//`.
     scale = power_of_two(-exponent(jnp.maximum(*sides)))
     below, above = ((s * scale * 2**20).astype(jnp.int32) for s in sides)
     total = jnp.maximum(below + above, 1)
@@ -98,7 +97,9 @@ def _anchored(low: jax.Array, high: jax.Array, top: int) -> _Anchored:
     steps = (
         s / jnp.maximum(n, 1) for s, n in zip(sides, (code, top - code), strict=True)
     )
-    return _Anchored(anchor, code, *(jnp.where(s < _TINY, _TINY, s) for s in steps))
+    down, up = (jnp.where(s < _TINY, _TINY, s) for s in steps)
+    # A CPU vectorizes the kernel of the elements only if it need not compute the grid.
+    return _Anchored(*materialize_together([anchor, code, down, up]))
 
 
 def _anchored_codes(
@@ -118,8 +119,7 @@ def _anchored_values(
     With one more number for each block, XLA's GPU compiler would write the result to
     memory instead of computing it inside the optimizer's kernel.
     """
-    # A CPU vectorizes the kernel of the elements only if it need not compute the grid.
-    anchor, code, down, up = materialize(_anchored(low, high, top), is_private=True)
+    anchor, code, down, up = _anchored(low, high, top)
     return anchor + (codes - code) * jnp.where(codes < code, down, up)
 
 
@@ -153,10 +153,20 @@ class _Quantizer:
         self, codes: jax.Array, ranges: jax.Array, dtype: DTypeLike
     ) -> jax.Array:
         """Invert :meth:`encode`."""
-        to_values = _anchored_values if self.keep_zero else _even_values
         low, high = ranges[:, :1], ranges[:, 1:]
         finite = is_finite(low) & is_finite(high)
         low, high = (jnp.where(finite, end, jnp.nan) for end in (low, high))
+        return self._values(codes, low, high, dtype)
+
+    def round(self, rows: jax.Array) -> jax.Array:
+        """Encode and decode float32 blocks without a key, and with one grid."""
+        codes, _ = self.encode(None, rows)
+        return self._values(codes, *extrema(rows), rows.dtype)
+
+    def _values(
+        self, codes: jax.Array, low: jax.Array, high: jax.Array, dtype: DTypeLike
+    ) -> jax.Array:
+        to_values = _anchored_values if self.keep_zero else _even_values
         rows = to_values(codes.astype(jnp.float32), low, high, self.max_code)
         return saturate(rows, dtype)
 

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from bagua_jax._internal.precision import wide_dtype
-from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.fusion import materialize, slices
 from bagua_jax.compressors import Compressor, identity, packing
 from bagua_jax.compressors._decoders import InBlocks
 from bagua_jax.compressors.blockwise import BlockwisePayload, _Quantizer
@@ -39,12 +39,14 @@ class Bundle:
         lengths: the length of a row of each.
         block: each row is filled up to a multiple of this.
         compressor: encodes a row of the joined table.
+        quantizer: gives the same codes for the table's blocks, if all are whole.
     """
 
     members: tuple[int, ...]
     lengths: tuple[int, ...]
     block: int
     compressor: Compressor
+    quantizer: _Quantizer | None = None
 
     def join(self, tables: Sequence[jax.Array]) -> jax.Array:
         """Put the members' tables side by side."""
@@ -53,12 +55,11 @@ class Bundle:
 
     def split(self, table: jax.Array) -> list[jax.Array]:
         """Invert :meth:`join`."""
+        if len(self.members) == 1:
+            return [table]
         widths = [_filled(length, self.block) for length in self.lengths]
         starts = itertools.accumulate(widths[:-1], initial=0)
-        return [
-            lax.slice_in_dim(table, start, start + length, axis=-1)
-            for start, length in zip(starts, self.lengths, strict=True)
-        ]
+        return slices(table, [*starts], self.lengths)
 
 
 def plan(
@@ -86,11 +87,13 @@ def plan(
             continue
         for members, block in _of_similar_lengths(tables, group, quantizer.block):
             lengths = tuple(tables[i].shape[-1] for i in members)
-            if len(members) == 1:
+            if len(members) > 1:
+                codec = _without_filling(compressor, quantizer, lengths, block)
+                bundles.append(Bundle(members, lengths, block, codec, quantizer))
+            elif lengths[0] % block:
                 bundles.append(Bundle(members, lengths, 1, compressor))
             else:
-                codec = _without_filling(compressor, quantizer, lengths, block)
-                bundles.append(Bundle(members, lengths, block, codec))
+                bundles.append(Bundle(members, lengths, block, compressor, quantizer))
     return bundles
 
 

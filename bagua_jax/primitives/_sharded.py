@@ -3,7 +3,7 @@
 A *block* is an array [a_1, ..., a_k, R]: one dimension for each axis of the workers
 that shards it (its *owners*), and a vector. Messages over the axes ``far`` are
 compressed. Those over ``near``, inside a node, are exact. A list of blocks shares one
-message per hop, and on accelerators few encoders (:mod:`._bundles`).
+message per hop, and few encoders (:mod:`._bundles`).
 """
 
 import functools
@@ -18,6 +18,7 @@ from jax import lax
 from bagua_jax._internal import complex_pairs
 from bagua_jax._internal.replication import axis_size
 from bagua_jax._internal.workarounds import ties
+from bagua_jax._internal.workarounds.fusion import materialize
 from bagua_jax._internal.workarounds.tracing import inline
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _bundles, _parts, _two_workers, collectives
@@ -27,7 +28,9 @@ from bagua_jax.primitives.shards import pad
 
 _Axes = tuple[str, ...]
 # Joining tables may copy them, so those with more elements keep their own encoders.
+# A CPU always copies them.
 _MAX_JOINED = 2**24
+_MAX_JOINED_ON_CPU = 2**20
 
 
 def scatter_sum(
@@ -125,23 +128,24 @@ def _in_bundles(
     axes: Sequence[_Axes],
     compressor: Compressor,
 ) -> list[jax.Array]:
-    """Join tables that have the same axes, send them, and split what arrives.
+    """Join tables that have the same axes, send them, and split what arrives."""
 
-    CPUs join none. They would copy large tables, and add up small ones in another
-    order, which changes the last bits.
-    """
+    def plan(most):
+        kinds = [i if x.size > most else axes[i] for i, x in enumerate(tables)]
+        return _bundles.plan(compressor, tables, kinds)
 
     def run(bundles):
         their_axes = [axes[bundle.members[0]] for bundle in bundles]
         arrived = send(_bundles.join(bundles, tables), bundles, their_axes)
         return _bundles.split(bundles, arrived)
 
-    kinds = [i if x.size > _MAX_JOINED else axes[i] for i, x in enumerate(tables)]
-    joined = _bundles.plan(compressor, tables, kinds)
-    apart = _bundles.plan(compressor, tables, range(len(tables)))
-    if len(joined) == len(tables):
-        return run(apart)
-    return lax.platform_dependent(cpu=lambda: run(apart), default=lambda: run(joined))
+    on_cpu = plan(_MAX_JOINED_ON_CPU)
+    elsewhere = plan(_MAX_JOINED)
+    if on_cpu == elsewhere:
+        return run(on_cpu)
+    return lax.platform_dependent(
+        cpu=lambda: run(on_cpu), default=lambda: run(elsewhere)
+    )
 
 
 def _sum_far(
@@ -161,8 +165,7 @@ def _sum_far(
         both = _compressed_hop(
             _collect(far), tables, bundles, gates[0], salt, _add_pairs
         )
-        rows = list(map(narrow, both, dtypes))
-        rows = _compressed_hop(lambda codes: codes, rows, bundles, jnp.zeros([]))
+        rows = map(_rounded, map(narrow, both, dtypes), bundles)
         return list(map(narrow, rows, dtypes))
     if far:
         swap = functools.partial(_all_to_all, axis=far[0] if len(far) == 1 else far)
@@ -171,6 +174,25 @@ def _sum_far(
         sums = [x[0].astype(wide_dtype(x)) for x in tables]
     rows = [narrow(x, dtype)[None] for x, dtype in zip(sums, dtypes, strict=True)]
     return _gather_far(rows, bundles, others, far, gates[1])
+
+
+@functools.partial(inline, static_argnums=(1,))
+def _rounded(table: jax.Array, bundle: Bundle) -> jax.Array:
+    """Return the rows that would arrive if a table were sent."""
+
+    def by_codes(table):
+        return _compressed_hop(lambda x: x, [table], [bundle], jnp.zeros([]))[0]
+
+    quantizer = bundle.quantizer
+    if quantizer is None:
+        return by_codes(table)
+
+    def at_once(table):  # an accelerator would keep the sums instead of their codes
+        blocks = table.astype(jnp.float32).reshape(len(table), -1, bundle.block)
+        values = jax.vmap(quantizer.round)(blocks).astype(wide_dtype(table))
+        return materialize(values, is_private=True).reshape(table.shape)
+
+    return lax.platform_dependent(table, cpu=at_once, default=by_codes)
 
 
 def _gather_far(

@@ -51,3 +51,10 @@ def test_delay_until_and_zeros_after_are_compiled_once_outside_of_jit():
     with jax.no_tracing(True):
         ones, nothing = wait()
     assert ones.sum() == 4 and nothing.dtype == "bfloat16" and not nothing.any()
+
+
+def test_the_grid_of_blockwise_is_one_kernel():
+    codec, x = blockwise(8, 128), jnp.ones(1024)
+    payload = jax.eval_shape(lambda x: codec.compress(None, x, ())[0], x)
+    text = jax.jit(lambda p: codec.decompress(p, x)).lower(payload).compile().as_text()
+    assert text.count(" fusion(") <= 3  # the grid, the elements, and perhaps a copy

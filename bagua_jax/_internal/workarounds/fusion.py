@@ -33,7 +33,9 @@ __all__ = [
     "keep_apart",
     "keep_bitcast",
     "materialize",
+    "materialize_together",
     "no_fuse",
+    "slices",
     "unordered_buckets",
     "zeros_after",
 ]
@@ -89,6 +91,19 @@ def materialize(x: Any, *, is_private: bool = False) -> Any:
         return jax.tree.map(lambda x: materialize(x, is_private=is_private), x)
     on_cpu = _renamed if is_private else _stored
     return lax.platform_dependent(x, cpu=on_cpu, default=lambda x: x)
+
+
+def materialize_together(arrays: Sequence[jax.Array]) -> list[jax.Array]:
+    """Compute arrays of one type into memory with a single kernel; on CPU only.
+
+    XLA's CPU compiler would make a kernel for each of them, and for each division that
+    they share. A kernel takes some 20 ms to compile.
+    """
+    return lax.platform_dependent([*arrays], cpu=_stacked, default=list)
+
+
+def _stacked(arrays: list[jax.Array]) -> list[jax.Array]:
+    return [*_renamed(jnp.stack(arrays))]
 
 
 def _stored(x: Any) -> Any:
@@ -218,6 +233,23 @@ def _true_after(after: Any) -> jax.Array:
 
 def _barrier_after(x: Any, after: Any) -> Any:
     return lax.optimization_barrier((x, after))[0]
+
+
+def slices(
+    x: jax.Array, starts: Sequence[int], sizes: Sequence[int]
+) -> list[jax.Array]:
+    """Cut slices from the last axis, so that readers of equal slices share a kernel.
+
+    XLA's CPU compiler makes a kernel for every slice, but only one for all slices of
+    equal size if it does not know their offsets.
+    """
+    if x.shape[-1] > np.iinfo(np.int32).max:
+        pairs = zip(starts, sizes, strict=True)
+        return [x[..., start : start + size] for start, size in pairs]
+    return [
+        lax.dynamic_slice_in_dim(x, start, size, -1, allow_negative_indices=False)
+        for start, size in zip(hide_constants(starts), sizes, strict=True)
+    ]
 
 
 def hide_constants(numbers: Sequence[int] | np.ndarray) -> list[jax.Array]:

@@ -1,4 +1,4 @@
-"""On accelerators the arrays of a message share an encoder, but no block."""
+"""The arrays of a message share an encoder, but no block."""
 
 import functools
 
@@ -11,6 +11,7 @@ from jax.sharding import PartitionSpec as P
 import bagua_jax
 from bagua_jax import Workers, wire
 from bagua_jax.compressors import blockwise
+from bagua_jax.primitives import _sharded
 
 CODEC = blockwise(8, 128)
 SHAPES = [(192, 128), (24, 77), (102,), (102,), (5,)]
@@ -33,18 +34,20 @@ def later(*values):
 
 
 @pytest.mark.parametrize(
-    ("sizes", "compressor", "is_sharded", "dtype"),
+    ("platform", "sizes", "compressor", "is_sharded", "dtype"),
     [
-        ({"node": 3, "local": 2}, blockwise(4, 100), True, "float32"),
-        later({"data": 8}, CODEC, False, "float32"),
-        later({"data": 2}, CODEC, False, "bfloat16"),
-        later({"data": 4}, blockwise(5, 2**30), True, "float32"),
-        later({"node": 2, "local": 2}, CODEC, True, "complex64"),
-        later({"data": 3}, blockwise(8, 128, "stochastic"), False, "float32"),
+        ("cuda", {"node": 3, "local": 2}, blockwise(4, 100), True, "float32"),
+        ("cpu", {"data": 2}, CODEC, False, "float32"),
+        later("cpu", {"data": 2}, blockwise(4, keep_zero=False), False, "bfloat16"),
+        later("cuda", {"data": 8}, CODEC, False, "float32"),
+        later("cuda", {"data": 2}, CODEC, False, "bfloat16"),
+        later("cuda", {"data": 4}, blockwise(5, 2**30), True, "float32"),
+        later("cuda", {"node": 2, "local": 2}, CODEC, True, "complex64"),
+        later("cuda", {"data": 3}, blockwise(8, 128, "stochastic"), False, "float32"),
     ],
 )
 def test_numbers_and_bytes_are_those_of_separate_encoders(
-    sizes, compressor, is_sharded, dtype
+    platform, sizes, compressor, is_sharded, dtype
 ):
     mesh = mesh_of(**sizes)
     axis = "data" if "data" in sizes else tuple(sizes)
@@ -65,7 +68,7 @@ def test_numbers_and_bytes_are_those_of_separate_encoders(
             gather_weights=compressor if is_sharded else None,
             shardings=specs,
         )
-        compiled = compile_for("cuda", take, *args)
+        compiled = compile_for(platform, take, *args)
         grads = [np.asarray(x).astype(complex) for x in compiled(*args)]
         return grads, wire.count(compiled.as_text()).bytes_per_worker
 
@@ -78,7 +81,7 @@ def test_numbers_and_bytes_are_those_of_separate_encoders(
         assert np.isclose(x, y, rtol=1e-5, atol=0, equal_nan=True).mean() > 0.995
 
 
-def test_more_arrays_need_no_more_encoders():
+def test_more_arrays_need_no_more_encoders(monkeypatch):
     mesh = mesh_of(data=4)
     sizes = 4096, 1000, 96, 96, 50
     ws = put(mesh, [draw(0, size) for size in sizes])
@@ -90,5 +93,7 @@ def test_more_arrays_need_no_more_encoders():
         text = lowered.as_text()
         return max(text.count("call @rint"), text.count("round_nearest_even"))
 
-    assert encoders(CODEC, "cuda") == 2  # one for each hop
-    assert encoders(separate(CODEC), "cuda") == encoders(CODEC, "cpu") == 2 * len(sizes)
+    assert encoders(CODEC, "cuda") == encoders(CODEC, "cpu") == 2  # one for each hop
+    assert encoders(separate(CODEC), "cuda") == 2 * len(sizes)
+    monkeypatch.setattr(_sharded, "_MAX_JOINED_ON_CPU", 1000)  # it copies no large one
+    assert (encoders(CODEC, "cuda"), encoders(CODEC, "cpu")) == (2, 4)

@@ -60,6 +60,22 @@ def reordered(arrays: Mapping[str, Any], like: Any) -> dict[str, Any]:
     return arrays
 
 
+def refuse_old(state: Mapping[str, Any], specs: Mapping[str, Any]) -> None:
+    """Raise ``ValueError`` if these versions may have shuffled a state's blocks.
+
+    Args:
+        state: of ``local_training``.
+        specs: the partition spec of each parameter that ``"similar"`` should name.
+    """
+    if "similar" not in state and len(set(specs.values())) > 1:
+        raise ValueError(
+            "local_training: this state has no entry 'similar', so the algorithm's "
+            f"arrays of {' and '.join([*specs][:2])} may be stored in each other's "
+            "sharding. Open it on the mesh that saved it, with "
+            "bagua_jax.saving.upgrade(state, step.abstract())."
+        )
+
+
 def without_names(like: Any) -> Any:
     """Return a tree as these versions stored it, without the entry ``"similar"``."""
 

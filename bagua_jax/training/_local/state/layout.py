@@ -14,7 +14,7 @@ import optax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import complex_pairs, precision, warning
-from bagua_jax._internal.old_versions import layouts
+from bagua_jax._internal.old_versions import layouts, shuffled_blocks
 from bagua_jax._internal.remainders import is_narrow, rounded
 from bagua_jax._internal.selecting import Selection
 from bagua_jax.training._local.analysis.ties import Ties
@@ -280,6 +280,7 @@ class Layout:
             ValueError: if it has another number of them.
         """
         layouts.refuse_old(state.get("exchange"), "local_training")
+        shuffled_blocks.refuse_old(state, self.exchange.similar)
         arrays = Arrays(
             trees.flatten(state["each"])[0],
             *(jax.tree.leaves(state.get(key)) for key in Arrays._fields[1:]),

@@ -45,8 +45,10 @@ TARGETS = jax.tree.map(
 def training(row, workers, dtype=np.float32):
     """Return ``init``, ``train(state, steps) -> state``, and the specs."""
     axis = workers.axis_name
-    # Error feedback at rank 1 is unstable at the usual rate.
-    tx = row.chain(axis, optax.sgd(0.02) if row.algorithm == "powersgd" else None)
+    # At the usual rate, error feedback is unstable at rank 1. With signs it is stable
+    # only until a large residual disturbs it.
+    is_coarse = row.algorithm == "powersgd" or row.id.endswith("=sign(l1)")
+    tx = row.chain(axis, optax.sgd(0.02) if is_coarse else None)
 
     def init(at_init, loaded):
         if row.own_params:

@@ -252,14 +252,12 @@ class Member:
                 by_client=self._by_client,
                 **options,
             )
-        evaluation.require_finite(found)
-        for name, value in found.items():
-            if value is None and name not in self._undefined:
-                self._undefined.add(name)
-                warn(
-                    f"{self.run.label}: {name} is undefined in an evaluation, as 0/0 "
-                    "is. The model is finite, so the run goes on without that value."
-                )
+        try:
+            evaluation.require_finite(found)
+        except Diverged as error:
+            advice = f" {_divergence_advice(self.run)}" if loss else ""
+            raise Diverged(f"{error}{advice}") from None
+        self._undefined |= {name for name, value in found.items() if value is None}
         return found
 
     @contextlib.contextmanager
@@ -425,6 +423,12 @@ class Member:
 
     def finish(self, *, diverged: bool) -> None:
         """End the run, and store its summary in ``end``."""
+        # Only now is it certain that such a value was no overflow.
+        for name in () if diverged else sorted(self._undefined):
+            warn(
+                f"{self.run.label}: {name} is undefined in an evaluation, as 0/0 is. "
+                "The model is finite, so the run went on without that value."
+            )
         for journal in self._journals.values():
             journal.save()
         self.folder.note(", ".join(f"{k} {x:,.1f} s" for k, x in self.seconds.items()))

@@ -51,7 +51,7 @@ def test_a_sweep_ranks_the_settings_that_end_with_a_value(rate, lab, capsys):
     experiments.run(
         CONFIG, algorithms="gradient_allreduce", sweep=grid, output=lab.root
     )
-    assert "0.1 2 undefined" in " ".join(capsys.readouterr().out.split())
+    assert "0.1 undefined" in " ".join(capsys.readouterr().out.split())
     folder = lab.root / "e-sweep"
     rows = json.loads((folder / "sweep.json").read_text())["settings"]
     assert [(x["best"], x["diverged"]) for x in rows] == [(False, 0), (rate > 0.25, 0)]

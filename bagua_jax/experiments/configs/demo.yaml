@@ -1,5 +1,5 @@
 # Claim: BAGUA's six algorithms reach similar accuracy on MNIST-5k, and send different amounts of data.
-# Expected: test accuracy 94 to 97% for all (at least 90%); bytegrad and qadam send 25% of gradient_allreduce's bytes.
+# Expected: test accuracy 94 to 97% for all (at least 90%); bytegrad and qadam send 27% of gradient_allreduce's bytes.
 # Cost: 64 s of CPU time on an AMD EPYC; one to three minutes on 2 cores.
 # Command: bagua-jax run demo
 experiment: demo

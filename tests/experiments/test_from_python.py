@@ -174,7 +174,9 @@ def test_a_failure_is_raised_after_the_other_runs_and_the_precision_returns():
     jax.config.update("jax_enable_x64", True)
     try:
         with pytest.raises(RunError, match="wild: the training loss is") as failure:
-            experiments.run(SMALL, algorithms=[wild, "gradient_allreduce"])
+            experiments.run(
+                SMALL, algorithms=[wild, "gradient_allreduce"], eval_every=4
+            )
         assert jax.enable_x64.value and warnings.filters == filters
     finally:
         jax.config.update("jax_enable_x64", False)

@@ -85,9 +85,10 @@ def test_a_new_program_opens_a_checkpoint_with_the_moments_of_both_networks():
     step, later, smaller = (wrap(take_turns, n, AVERAGE) for n in (3, 3, 2))
     state = step(step(first_state(), X, is_actor=False), X, is_actor=True)
     saved = serialization.msgpack_restore(serialization.to_bytes(state))
-    smaller.init(first_state(), X, is_actor=False)
-    resized = smaller.resize(saved, smaller.abstract())
-    assert distance(smaller.average(resized), step.average(state)) < 1e-6
+    first = smaller.init(first_state(), X, is_actor=False)
+    for like in first, smaller.abstract():
+        resized = smaller.resize(saved, like)
+        assert distance(smaller.average(resized), step.average(state)) < 1e-6
     later.init(first_state(), X, is_actor=False)
     state = later(later(saved, X, is_actor=False), X, is_actor=True)
     assert distance(state["each"], by_hand(3, [False, True] * 2)) < 1e-4

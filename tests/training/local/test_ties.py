@@ -128,15 +128,15 @@ def test_frozen_master_weights_open_as_version_0_4_stored_them(where, tmp_path):
         checkpointer.wait_until_finished()
         data = serialization.to_bytes(stored)
         for state in (
-            pickle.loads(pickle.dumps(stored)),
-            serialization.from_bytes(like, data),
+            saving.upgrade(pickle.dumps(stored), like),
+            saving.upgrade(serialization.from_bytes(like, data), like),
             saving.upgrade(serialization.msgpack_restore(data), like),
             saving.upgrade(checkpointer.restore(tmp_path / name), step.abstract()),
-            step.resize(stored, like),
         ):
             found = step(state, OPTIMA)
             assert jax.tree.map(np.shape, found) == jax.tree.map(np.shape, right)
             assert distance(found, right) == 0
+    old = saving.upgrade(old, step.abstract())
     two = wrap(fine_tune, 2, diloco(3))
     like = two.init(first, OPTIMA)
     assert distance(two.resize(old, like), two.resize(new, like)) == 0

@@ -49,7 +49,8 @@ def resize(
     layout: Layout, saved: LocalState, like: LocalState, buffers: set[str]
 ) -> LocalState:
     """Convert a state of another number of workers; see ``LocalStep.resize``."""
-    old, fresh = layout.arrays(saved), layout.unwrap(like)
+    old = layout.arrays(saved)
+    fresh = layout.unwrap(_with_all_rows(layout, like))
     nodes, n = len(layout.pick(old.each)[0]), layout.workers.shape[0]
     algorithm, peers = layout.exchange, layout.exchange.peers
     has_rows = _has_rows(layout)
@@ -90,6 +91,22 @@ def resize(
         each, remainder = layout.with_exact(each, exact, zeros)
         new = Arrays(each, exchange.stored(state), remainder)
     return layout.wrap(layout.put(new))
+
+
+def _with_all_rows(layout: Layout, state: LocalState) -> LocalState:
+    """Repeat the arrays that a state holds once, and the layout for each worker.
+
+    A checkpoint has further rows if later calls have trained more than the first one.
+    """
+    arrays = layout.arrays(state)
+    for k, t in enumerate(layout.ordinary.types):
+        if layout.stacked[k] and np.shape(arrays.each[k]) == t.shape:
+            x = placing.put(arrays.each[k], layout.inner[k])
+            shape = layout.types.each[k].shape
+            sharding = layout.shardings.each[k]
+            with placing.context(layout.workers.mesh):
+                arrays.each[k] = placing.filled(x, shape, x.dtype, sharding)
+    return layout.as_state(arrays)
 
 
 def _inherited(layout: Layout, each: list, buffers: set[str]) -> set[int]:

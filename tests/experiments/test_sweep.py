@@ -36,8 +36,9 @@ def test_a_sweep_runs_its_grid_and_prints_a_table(lab):
     assert status == 0 and not err
     top = lab.root / "runs" / "small-sweep"
     # The rate of qadam replaces the optimizer's rates, and shares their column.
-    assert re.search(r"qadam\s+0\.01\s+2\s", out)
-    assert re.search(r"gradient_allreduce \*\s+0\.3\s+2\s", out)
+    assert re.search(r"qadam\s+0\.01\s+\S+ ± ", out)
+    assert re.search(r"gradient_allreduce \*\s+0\.3\s+\S+ ± ", out)
+    assert "± standard error of 2 seeds" in out
     assert len([*top.glob("gradient_allreduce-*")]) == 6
     assert len([*top.glob("qadam-*")]) == 2
     found = json.loads((top / "sweep.json").read_text())["settings"]

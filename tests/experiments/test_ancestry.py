@@ -255,7 +255,6 @@ def test_a_schedule_that_has_ended_is_not_resumed(lab):
 @pytest.mark.filterwarnings("always::UserWarning")
 def test_a_run_that_an_earlier_version_resumed_asks_to_be_repeated(lab, parent):
     flags = ("--algorithms", "bytegrad", "--resume-from", str(parent))
-    flags += "--workers", "1"  # with all samples, it has no other fault
     assert lab.run(*flags, output="child", **TASK)[0] == 0
     path, key = of(lab, "child") / "ancestry.json", metrics(of(lab, "child"))[0]["run"]
     ancestors = integrity.glance(path)["ancestors"]

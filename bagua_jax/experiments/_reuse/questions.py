@@ -150,7 +150,7 @@ def _reason(now: Present, *, reuse: bool, takes_duplicate: bool) -> str:
     if verdict.is_outdated:  # by an edit, so it starts again
         return ""
     if faults := decisions.faults(run):
-        return f"{faults[0]}. This is corrected in new runs"
+        return f"{'; '.join(faults)}. This is corrected in new runs"
     if is_finished and (kept := stored_configs.kept_in_words(now.run)):
         return f"it has an earlier version's default. To keep that, write {kept}"
     return _unseen(run, now, verdict)

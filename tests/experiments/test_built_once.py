@@ -57,7 +57,7 @@ def cache(lab, monkeypatch):
     return lab.root / "cache" / "costs"
 
 
-def costs(lab, output, algorithm="local_sgd(local_steps=4)", **fields):
+def costs(lab, output, algorithm: object = "local_sgd(local_steps=4)", **fields):
     fields = SMALL | {"algorithms": [algorithm]} | fields
     assert lab.run(output=output, **fields)[0] == 0
     (path,) = (lab.root / output).glob("*/*/summary.json")

@@ -219,7 +219,7 @@ def _measure_step_seconds(run: Run, task: Task, data: Data, repeats: int = 7) ->
     shards = feed(run, data)
     workers = Workers.devices(run.shape)
     batch = workers.stack(shards.batch(0, workers.own))
-    program = build(run, task, workers, shards.batch(0, workers.own))
+    program = build(RunParts(run, task), workers, shards.batch(0, workers.own))
     state, seconds, steps = program.state, [], 1
     while len(seconds) < repeats:
         begin = time.perf_counter()

@@ -453,14 +453,14 @@ def test_apply_if_finite_around_an_exchange_is_refused_under_vmap():
         step(jnp.ones((4, 3)))
 
 
-def test_apply_if_finite_after_error_feedback_never_recovers_from_a_nan():
-    """The error-feedback state stays non-finite, so all later steps are skipped."""
+def test_apply_if_finite_after_error_feedback_skips_only_the_bad_step():
     exchange = bytegrad(axis_name=AXIS, error_feedback="both")
     behind = optax.chain(exchange, optax.apply_if_finite(optax.sgd(0.1), 99))
     gradients = noise(4, 6, 5)
     gradients[1, 2, 3] = np.nan
     updates, states = visited("simulate", behind, gradients)
-    assert not np.asarray(updates)[2:].any()
+    assert np.asarray(updates)[[0, 1, 3, 4, 5]].all()
+    assert not np.asarray(updates)[2].any()
     around = skip_not_finite(optax.chain(exchange, optax.sgd(0.1)), AXIS)
     updates, states = visited("simulate", around, gradients)
     assert np.asarray(updates)[[0, 1, 3, 4, 5]].all() and int(states.skipped[-1]) == 1

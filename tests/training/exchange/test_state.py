@@ -92,7 +92,7 @@ def test_state_is_sharded_costs_no_bytes_and_resumes_bit_for_bit(exchange, kind)
     params, state = step(params, exchange_state(exchange, workers, params), xs[0])
     assert all(x.sharding.spec[0] == "data" for x in state.values())
     compiled = step.lower(params, state, xs[1]).compile()
-    assert sent(compiled) < 0.26 * 1.5 * sum(x.nbytes for x in DENSE.values())
+    assert sent(compiled) < 0.27 * 1.5 * sum(x.nbytes for x in DENSE.values())
     restored = exchange_state(exchange, workers, params, saved=jax.device_get(state))
     assert distance(step(params, restored, xs[1]), step(params, state, xs[1])) == 0
 

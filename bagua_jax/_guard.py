@@ -10,6 +10,7 @@ the old and the new state are in memory together.
 """
 
 import functools
+import operator
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
@@ -58,9 +59,15 @@ def guarded(
     return _wrapped(_guarded_update, update, axis_name, finish)
 
 
+def guarded_inside(update: _Update) -> _Update:
+    """Declare that an ``update`` leaves its memory to a guarded one that it calls."""
+    return _wrapped(operator.call, update)
+
+
 def for_placement(update: _Update, placement: str, axis_name: AxisName) -> _Update:
     """Give an algorithm's ``update`` the guard that it needs, unless it has chosen."""
-    if getattr(update, "func", None) in (_guarded_update, _unguarded_update):
+    chosen = _guarded_update, _unguarded_update, operator.call
+    if getattr(update, "func", None) in chosen:
         return update
     if placement == "local optimizer":
         return _wrapped(_local_update, update)

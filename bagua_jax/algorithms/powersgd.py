@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, primitives, resizing
+from bagua_jax import _guard, branches, primitives, resizing
 from bagua_jax._internal import checks, precision, traits, warning
 from bagua_jax._internal.workarounds.decompositions import qr
 from bagua_jax._internal.workarounds.fusion import materialize
@@ -309,10 +309,12 @@ def powersgd(
 
     def recover(state, restart, params):
         # The errors' large parts cancel in their mean, and zero estimates the rest.
-        return state._replace(error=restart.cancelling(state.error))
+        return state._replace(error=restart.if_copy(restart.cancelling, state.error))
 
     tx = gradients.transform(caller, init, step, axis_name)
     tx = _one_copy.recovering(tx, recover, axis_name, caller)
+    # A guard around the recovery would need a copy of the errors in every step.
+    tx = tx._replace(update=_guard.guarded_inside(tx.update))
     return traits.declare(tx, traits.Traits(hides_nothing=True, stays_finite=True))
 
 

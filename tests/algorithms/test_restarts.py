@@ -209,6 +209,19 @@ def test_one_step_restores_the_invariant_on_any_number_of_workers(name, shapes):
     assert broken(name, state, shapes[1]) < 1e-5
 
 
+def test_powersgd_recovers_once_even_if_that_step_is_not_finite():
+    tx = algorithms.powersgd(axis_name="data", rank=1)
+    update = jax.jit(jax.vmap(tx.update, axis_name="data"))
+    grads = np.random.default_rng(0).normal(size=(WORKERS, 20, 20)).astype("f4")
+    copies = lambda x: np.stack([x] * WORKERS)  # noqa: E731
+    _, state = update(grads, jax.tree.map(copies, tx.init(grads[0])))
+    kept = np.asarray(state.error[0])
+    state = jax.tree.map(lambda x: copies(x[0]), state)
+    for _ in range(2):
+        _, state = update(grads * np.nan, state)
+        np.testing.assert_allclose(state.error, [kept, *[-kept / 3] * 3], 1e-6)
+
+
 @pytest.mark.parametrize("name", ["ef21", "low_precision_decentralized"])
 def test_the_stamp_sends_nothing(name):
     tx, workers = Row(name, STAMPED[name]).make("workers"), Workers.abstract(4)

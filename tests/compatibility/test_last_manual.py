@@ -28,10 +28,10 @@ def test_each_name_works_after_importing_the_package_or_has_an_upgrade_step():
     files = (FOLDER / LAST_RELEASE / file for file in manual_names.FILES)
     names = [name for file in files for name in file.read_text("utf-8").split()]
     assert len(names) > 700
-    gone = [line.split()[0] for line in unknown(["bagua_jax.nothing", *names])]
+    gone = [line.split()[0] for line in unknown(["bagua_jax.no_such_name", *names])]
     steps = upgrade_steps()
     without_step = [x for x in gone if x.removeprefix("bagua_jax.") not in steps]
-    assert without_step == ["bagua_jax.nothing"]
+    assert without_step == ["bagua_jax.no_such_name"]
 
 
 def test_only_the_last_release_has_its_names():

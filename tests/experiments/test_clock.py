@@ -76,8 +76,8 @@ def test_an_exchange_in_the_background_costs_only_the_time_that_outlasts_compute
     wanted = 12 * 0.001 + 3 * (copies + work + took)
     assert timed.seconds(facts, waits)[-1] == pytest.approx(wanted)
     refused = dataclasses.replace(hidden, on_nan="skip")
-    with pytest.warns(UserWarning, match="predicted without the background"):
-        assert timed.seconds(facts, refused)[-1] == timed.seconds(facts, late)[-1]
+    with pytest.warns(UserWarning, match="in the background is not predicted"):
+        assert timed.seconds(facts, refused) is None
     facts["wire"]["parameters"] = 1e10
     with pytest.warns(UserWarning, match="200 GB of a host's memory"):
         timed.seconds(facts, hidden)

@@ -416,7 +416,7 @@ def test_a_resolved_config_includes_default_arguments():
     }
     qadam = config.parse_algorithms("[{name: qadam, learning_rate: 1}]")
     (run,) = catalog.resolve(dataclasses.replace(BASE, algorithms=qadam, seed=7))
-    assert run.algorithm.arguments["compressor"] == "minmax_uint8"
+    assert run.algorithm.arguments["compressor"].startswith("blockwise(bits=8")
     assert run.algorithm.arguments["seed"] == 7
     assert run.algorithm.arguments["learning_rate"] == 1.0
 

@@ -316,7 +316,8 @@ class Layout:
                     raise ValueError(
                         f"local_training: state[{key!r}]{name} must have the shape "
                         f"{t.shape}, got {np.shape(x)}. Convert the state of another "
-                        "number of workers with step.resize(state, like)."
+                        "number of workers with step.resize(state, like), and that of "
+                        "an earlier version with saving.upgrade(state, like)."
                     )
         return arrays
 

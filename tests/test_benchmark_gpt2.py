@@ -211,10 +211,13 @@ def test_the_headline_compares_the_turns_of_each_repeat(gpt2):
     headline = importlib.import_module("benchmarks.network.gpt2.headline")
     assert headline.stored_steps()["ddp"] == gpt2.problem.Settings().steps
     seconds = {"background_4bit": [1, 2, 3], "torchft": [4, 4, 20], "ddp": [9, 9, 9]}
+    seconds |= {"diloco": [3, 3, 3], "post_local_sgd": [2, 2, 2]}
     times = {
-        case: dict.fromkeys(gpt2.report.NETWORKS, {"seconds": own})
-        for case, own in seconds.items()
+        case: {network: {"seconds": seconds[case]} for network in networks}
+        for cases, networks in headline.RUNS.items()
+        for case in cases
     }
-    steps = {"background_4bit": 200, "torchft": 100, "ddp": 100}
+    steps = dict.fromkeys(seconds, 100) | {"background_4bit": 200}
     table = headline.table({"times": times, "steps": steps})
     assert "| 4.00 (4.00 to 20.00) | 400 | 0.500 (0.300 to 1.000) |" in table
+    assert table.endswith("| 200 | 1.500 (1.500 to 1.500) |")

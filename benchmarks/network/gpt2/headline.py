@@ -1,17 +1,20 @@
-"""Time the README's three cases in turns: 4-bit streaming DiLoCo, torchft and DDP.
+"""Time the README's cases, and plain DiLoCo against PyTorch's post-local SGD.
 
-All three stay loaded, which needs 20 GB of memory. A repeat is a round of local steps,
-or one step of DDP, and every second repeat reverses the order. The steps to DDP's loss
-are read from the stored curves of ``python -m benchmarks.network.gpt2``, because losses
-do not depend on the link. A ratio compares the turns of one repeat.
+The two cases of a pair stay loaded and take turns, which needs 16 GB of memory. DDP
+mostly waits for the link, and runs alone. A repeat is a round of local steps, or one
+step of DDP, and every second repeat reverses the order. The steps to DDP's loss are
+read from the stored curves of ``python -m benchmarks.network.gpt2``, because losses do
+not depend on the link. A ratio compares the turns of one repeat.
 """
 
 import argparse
+import itertools
 import json
 import os
 import statistics
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from rich.console import Console
@@ -30,15 +33,27 @@ CASES = {
     "torchft": report.BARS["torchft"],
     "ddp": report.BARS["ddp"],
 }
+PLAIN = {"diloco": "bagua_jax: DiLoCo", "post_local_sgd": report.BARS["post_local_sgd"]}
+# The cases that take turns, and their links.
+RUNS = {
+    (OURS, "torchft"): report.NETWORKS,
+    ("ddp",): report.NETWORKS,
+    tuple(PLAIN): report.NETWORKS[:1],
+}
 
 
-def measure(settings: problem.Settings, repeats: int) -> dict[str, dict]:
-    """Return ``Training.times`` of each case."""
+def measure(
+    cases: Sequence[str],
+    networks: Sequence[str],
+    settings: problem.Settings,
+    repeats: int,
+) -> dict[str, dict]:
+    """Let some cases take turns; return ``Training.times`` of each."""
     console = Console(highlight=False)
     there = lab.Lab(problem.WORKERS, lab.NETWORKS[pairs.FAST])
     with there, tempfile.TemporaryFile("a+b") as log:
         trainings = {}
-        for case in CASES:
+        for case in cases:
             console.print(f"starting {case}")
             side = Side(there, pairs.worker_of(case), log)
             one = pairs.Training(case, side, there, settings, console, evaluates=False)
@@ -47,7 +62,7 @@ def measure(settings: problem.Settings, repeats: int) -> dict[str, dict]:
             else:
                 one.advance(max(pairs.WARM_UP, one.turn))
             trainings[case] = one
-        for network in report.NETWORKS:
+        for network in networks:
             there.reshape(lab.NETWORKS[network])
             there.verify()
             for repeat in range(repeats):
@@ -60,7 +75,8 @@ def stored_steps() -> dict[str, float | None]:
     """Return the steps that each case needs for DDP's last loss."""
     facts = json.loads(pairs.RESULTS.read_text())
     _, target = report.curve(facts, "ddp")[-1]
-    return {case: report.steps_to(report.curve(facts, case), target) for case in CASES}
+    curves = {case: report.curve(facts, case) for case in CASES | PLAIN}
+    return {case: report.steps_to(curve, target) for case, curve in curves.items()}
 
 
 def to_loss(facts: dict, case: str, network: str) -> list[float]:
@@ -77,12 +93,15 @@ def table(facts: dict) -> str:
 
     lines = ["| link | case | s per step | s to loss | ours / theirs |"]
     lines.append("|---|---|--:|--:|--:|")
-    for network, title in report.RATES.items():
-        ours = to_loss(facts, OURS, network)
-        for case, name in CASES.items():
+    for cases, network in itertools.product((CASES, PLAIN), report.NETWORKS):
+        first, title = next(iter(cases)), report.RATES[network]
+        if network not in facts["times"].get(first, {}):
+            continue
+        ours = to_loss(facts, first, network)
+        for case, name in cases.items():
             own = to_loss(facts, case, network)
             ratios = [a / b for a, b in zip(ours, own, strict=True)]
-            ratio = "" if case == OURS else cell(ratios, ".3f")
+            ratio = "" if case == first else cell(ratios, ".3f")
             step = cell(facts["times"][case][network]["seconds"], ".2f")
             seconds = statistics.median(own)
             lines.append(f"| {title} | {name} | {step} | {seconds:,.0f} | {ratio} |")
@@ -111,7 +130,7 @@ def draw(facts: dict, path: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
-    add("--repeats", type=int, default=5, help="on each link; 0 only reports")
+    add("--repeats", type=int, default=3, help="on each link; 0 only reports")
     add("--tiny", action="store_true", help="try the setup with a tiny random model")
     add("--out", type=Path, default=RESULTS)
     given = parser.parse_args()
@@ -122,12 +141,15 @@ def main() -> None:
         problem.provide(settings, ROOT)
         lab.enter()
         os.environ["OMP_NUM_THREADS"] = "1"
+        times = {}
+        for cases, networks in RUNS.items():
+            times |= measure(cases, networks, settings, given.repeats)
         facts = {
             "machine": machine.describe("torchft", "transformers"),
             "date": time.strftime("%Y-%m-%d"),
             "settings": settings._asdict(),
             "steps": stored_steps(),
-            "times": measure(settings, given.repeats),
+            "times": times,
             "load_average": os.getloadavg(),
         }
         keep(facts, given.out)

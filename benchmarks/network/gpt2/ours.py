@@ -172,9 +172,6 @@ class Trainer:
                 workers,
                 params=lambda state: state[0],
                 background=case.background,
-                not_finite="report"
-                if case.background
-                else "undo",  # PyTorch checks nothing
             )
             self._state = self._step.init(self._state, self._batch(data.batch(0)))
             # `average` would also average AdamW's moments, and raise the peak memory.

@@ -35,10 +35,10 @@ RING = {"plan": "ring", "error_feedback": "none"}
 OF_RINGS = Case(
     "compressed_mean", bucket_bytes=4 * MIB, steps_a_call=8, unshaped=ONE_BUCKET
 )
-HALF, WHOLE = {"compressor": ("cast", "float16")}, {"compressor": ("identity",)}
+HALF, WHOLE = {"compressor": "cast(float16)"}, {"compressor": "identity"}
 # `owners` is the number of workers. With it, each worker stores the residual of only
 # the part of the mean that it computes.
-SIGN = {"compressor": ("sign",), "memory": {"owners": 4}}
+SIGN = {"compressor": "sign", "memory": {"owners": 4}}
 CASES = {
     "gradient_allreduce": Case(
         "gradient_allreduce",
@@ -58,7 +58,7 @@ CASES = {
     ),
     "qadam": Case(
         "qadam",
-        {"compressor": ("minmax_uint8",), "warmup_steps": 6, "revise_variance": False},
+        {"compressor": "minmax_uint8", "warmup_steps": 6, "revise_variance": False},
         bucket_bytes=4 * MIB,
         steps_a_call=8,
         unshaped=ONE_BUCKET | {"flat": True, "split": False},
@@ -77,12 +77,16 @@ CASES = {
     "powersgd4": Case("powersgd", {"rank": 4}),
     "sign": Case("compressed_mean", SIGN, bucket_bytes=16 * MIB, flat=True),
     "topk": Case(
-        "compressed_mean", {"compressor": ("topk", 0.001)}, bucket_bytes=16 * MIB
+        "compressed_mean", {"compressor": "topk(0.001)"}, bucket_bytes=16 * MIB
     ),
     # Not split, because only every tenth step has an exchange to overlap.
     "streaming_diloco": Case(
         "streaming_diloco",
-        {"compressor": ("blockwise", 4), "local_steps": 40, "fragments": 4},
+        {
+            "compressor": "blockwise(4, keep_zero=False)",
+            "local_steps": 40,
+            "fragments": 4,
+        },
         split=False,
         period=40,
     ),
@@ -128,13 +132,13 @@ class Lockstep:
         from bagua_jax import (
             Workers,
             algorithms,
-            compressors,
             flattened,
             primitives,
             value_and_grad,
             worker_local,
         )
         from bagua_jax.experimental import programs
+        from bagua_jax.experiments._setup import catalog
 
         def cast(dtype):
             convert = lambda g, _: jnp.asarray(g, dtype)  # noqa: E731
@@ -148,8 +152,7 @@ class Lockstep:
         if case.bucket_bytes is not None:
             options["bucket_bytes"] = case.bucket_bytes
         if "compressor" in options:
-            name, *of = options["compressor"]
-            options["compressor"] = compressors.REGISTRY[name](*of)
+            options["compressor"] = catalog.compressor(options["compressor"])
         if "memory" in options:
             options["memory"] = algorithms.Memory(**options["memory"])
         entry = algorithms.REGISTRY[case.algorithm]

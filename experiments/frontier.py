@@ -323,7 +323,10 @@ def _tuning_table(rows: Mapping[str, Row]) -> str:
     cells = []
     for label, row in rows.items():
         given = row.run.algorithm.arguments
-        fixed = ", ".join(f"`{k}={given[k]}`" for k in shown if given.get(k))
+        names = [name for name in shown if given.get(name)]
+        if "block" in given and given["block"] is None:  # BAGUA's original codec
+            names.append("block")
+        fixed = ", ".join(f"`{name}={given[name]}`" for name in names)
         tuned = f"{row.seeds[0].rate:g}", "`{}={}`".format(*row.second), row.tried
         cells.append([f"`{label}`", fixed, *tuned, "yes" if row.settled else "no"])
     return articles.table(head, cells)

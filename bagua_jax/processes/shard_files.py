@@ -2,8 +2,7 @@
 
 The folder has one NumPy file per process, ``0-of-2.npz``. Its entry ``index`` lists the
 shards in that file. Any number of processes can read the arrays back, with any
-sharding. Earlier versions (up to file format 3) wrote the folder with orbax; reading
-such a folder needs only tensorstore.
+sharding. A folder that orbax wrote is read through ``old_versions``.
 """
 
 import errno
@@ -126,13 +125,13 @@ def read(folder: Path, like: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Read arrays.
 
     Args:
-        folder: written by :func:`write`, or by an earlier version.
+        folder: written by :func:`write`, or by orbax.
         like: arrays by name. For a JAX array, each process reads its own shards, with
             that sharding. If ``None``, everything is read into host memory.
 
     Raises:
         ValueError: if a file is missing or damaged.
-        ImportError: if an earlier version wrote them and tensorstore is not installed.
+        ImportError: if orbax wrote them and tensorstore is not installed.
     """
     found = find(folder)
     return {name: place_like(found[name], x) for name, x in (like or found).items()}

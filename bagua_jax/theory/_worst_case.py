@@ -101,8 +101,8 @@ def worst_case(
             :math:`E\|C(v) - v\|^2 \le (1 - \delta) \|v\|^2`, such as top-k. A random
             one needs fresh draws, and the rate then holds in expectation.
         omega: at least 0; stands for every unbiased compressor with independent draws
-            and :math:`E\|C(v) - v\|^2 \le \omega \|v\|^2`, such as
-            ``randk(q, mask="private")``. A mask that all workers share is not covered.
+            and :math:`E\|C(v) - v\|^2 \le \omega \|v\|^2`, such as ``randk(q)``.
+            A mask that all workers share is not covered.
             If the algorithm is a partial with a compressor, that must be in the class.
             Both constants may be dicts by argument, as in ``omega={"up": 3}``.
             One number alone holds for both in ``make(learning_rate, up, down)``.

@@ -311,7 +311,7 @@ def _classes(
         named |= {k: dict.fromkeys(names, value) for k, value in plain.items()}
     classes = []
     for name, value in named.get("omega", {}).items():
-        why = 'For randk(q, mask="private") it is 1 / q - 1.'
+        why = "For randk(q) it is 1 / q - 1."
         arguments.require_within(caller, "omega", value, 0, cure=why)
         classes.append(Compressors(name, omega=float(value)))
     for name, value in named.get("delta", {}).items():

@@ -15,6 +15,7 @@ from bagua_jax.experiments._costs import clock
 from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments._setup.data import inputs, partitions
 from bagua_jax.experiments._train import member
+from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs import _fields
 
 SGD = "gradient_allreduce"
@@ -180,7 +181,7 @@ def test_the_arguments_of_a_slowdown_have_names():
     assert (rows[0]["slowdown.factor"], rows[1]["slowdown.sigma"]) == (8, 2)
 
 
-def test_an_interrupted_run_with_corrected_times_starts_again(tmp_path, monkeypatch):
+def test_an_interrupted_run_with_corrected_times_cannot_go_on(tmp_path, monkeypatch):
     fields = fields_of(SGD, workers=1, checkpoint_every=2, output=str(tmp_path))
     write = member.Member.write
 
@@ -195,7 +196,9 @@ def test_an_interrupted_run_with_corrected_times_starts_again(tmp_path, monkeypa
     facts = json.loads((old.folder / "environment.json").read_text())
     facts["versions"]["bagua-jax"] = "0.13.0"
     (old.folder / "environment.json").write_text(json.dumps(facts))
-    (new,) = experiments.run(fields, figures=False, reuse=True)
+    with pytest.raises(RunError, match="times were corrected, so it cannot continue"):
+        experiments.run(fields, figures=False, reuse=True)
+    (new,) = experiments.run(fields, figures=False, overwrite=True)
     assert {x["clock/seconds"] for x in new.metrics} == {0, 1, 2, 3, 4}
     assert len([*tmp_path.glob("links/replaced/*")]) == 1
 

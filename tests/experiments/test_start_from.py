@@ -105,6 +105,17 @@ def test_descendants_with_other_seeds_keep_the_test_set(on_coins, field):
     assert samples(grandchild) == samples(first)
 
 
+def test_an_altered_seed_of_the_ancestor_does_not_change_the_test_set(on_coins):
+    first = on_coins("first", seed=1)
+    config = first.folder / "config.yaml"
+    config.write_text(config.read_text().replace("\nseed: 1\n", "\nseed: 2\n"))
+    with pytest.raises(RunError, match="was altered|data are not those of"):
+        on_coins("child", start_from=str(first.folder))
+    shutil.copy(first.folder / "copies" / "config.yaml", config)
+    child = on_coins("child", start_from=str(first.folder))
+    assert child.metrics[0]["eval/loss"] == pytest.approx(first.summary["eval/loss"])
+
+
 def test_other_data_than_the_ancestors_are_refused_before_any_folder(on_coins):
     start = {"start_from": str(on_coins("first").folder)}
     np.savetxt("other.csv", coins(50, seed=1), "%g", ",")

@@ -173,7 +173,6 @@ def predict(
 
     Returns:
         The prediction; its fields have the shape of the learning rates and momenta.
-        So have its attributes ``gap`` and ``gradient_norm_sq``.
 
     Raises:
         ValueError: if the algorithm rejects the options, is not linear, has steps that

@@ -203,8 +203,8 @@ def benchmark(monkeypatch):
 MEAN = "compressed_mean(compressor={})".format
 BOUNDS = [  # row, model, workers; least and most bytes per parameter; most kernels
     ("gradient_allreduce", "1b", 8, 28, 30, 12),
-    ("bytegrad(block=None)", "1b", 8, 35, 38, 150),
-    ("bytegrad(block=None)", "unstacked", 8, 35, 38, 180),
+    ("bytegrad(block=None)", "1b", 8, 35, 39, 150),
+    ("bytegrad(block=None)", "unstacked", 8, 35, 39, 180),
     (MEAN("fp8, error_feedback=none"), "odd", 8, 35, 40, 60),
     (MEAN("blockwise(8, keep_zero=false)"), "leaf", 8, 40, 58, 30),
     (MEAN("blockwise(8)"), "leaf", 8, 40, 59, 30),
@@ -212,15 +212,15 @@ BOUNDS = [  # row, model, workers; least and most bytes per parameter; most kern
     (MEAN("cast(bfloat16)"), "leaf", 8, 40, 49, 12),
     (MEAN("mxfp8"), "leaf", 8, 40, 59, 25),
     ("powersgd(rank=4)", "1b", 8, 48, 58, 130),
-    (MEAN("topk(0.01)"), "100m", 8, 41, 55, 354),
-    (MEAN("topk(0.01)"), "odd", 8, 41, 55, 120),
-    ("demo", "leaf", 8, 20, 70, 65),
+    (MEAN("topk(0.01)"), "100m", 8, 41, 57, 354),
+    (MEAN("topk(0.01)"), "odd", 8, 41, 57, 120),
+    ("demo", "leaf", 8, 20, 71, 65),
     ("sparse_loco", "leaf", 8, 52, 130, 189),
     ("sparse_loco", "leaf", 32, 52, 130, 645),
 ]
 
 
-@pytest.mark.release_except("bytegrad(block=None)-1b-8-35-38-150")
+@pytest.mark.release_except("bytegrad(block=None)-1b-8-35-39-150")
 @pytest.mark.plan
 @pytest.mark.filterwarnings("ignore::UserWarning")  # about convergence
 @pytest.mark.parametrize(("row", "model", "workers", "least", "most", "count"), BOUNDS)

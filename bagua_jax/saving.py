@@ -70,8 +70,7 @@ def _cast_like(x: Any, like: jax.Array | None) -> Any:
     """Convert a stored array, or its description, to the dtype of ``like``.
 
     Two cases need a conversion: NumPy stores bfloat16 as raw bytes without a dtype, and
-    an earlier version (commit 2ad59cb) stored the state of float64 parameters in
-    float32.
+    the stored state of float64 parameters may be float32.
     """
     x = x if hasattr(x, "dtype") else np.asarray(x)
     if like is None:
@@ -144,7 +143,7 @@ def upgrade(stored: Any, like: Any = None, *, params: Any = None) -> Any:
             has no model or several.
 
     Example:
-        A state of an earlier version (commit 2ad59cb), which had no key:
+        A state that was stored without a key:
 
         >>> from bagua_jax.algorithms import one_bit_adam
         >>> tx = one_bit_adam(0.1, axis_name="workers")
@@ -308,8 +307,7 @@ def from_arrays(arrays: Mapping[str, Any], like: Any) -> Any:
     """Restore a state from the arrays of :func:`to_arrays`.
 
     It also accepts states of earlier versions; see :func:`upgrade`. float32 is
-    converted to float64 if needed, because an earlier version (commit 2ad59cb) stored
-    the state of float64 parameters in float32.
+    converted to float64 if ``like`` has that dtype.
 
     Args:
         arrays: by path; NumPy or JAX arrays. They keep their sharding. Of a file from

@@ -42,8 +42,8 @@ def stacked(
     r"""Apply a transform to each layer of stacked leaves [L, ...] separately.
 
     A model that scans its layers has one leaf for each kind of weight. A compressor
-    treats it as one vector, with one range, norm or top k for all layers, and
-    ``powersgd`` as one matrix with the rows of all L layers. This wrapper instead
+    without blocks has one range, norm or top k for all its layers, and
+    ``powersgd`` sees one matrix with the rows of all L layers. This wrapper instead
     applies ``tx`` separately to the gradients g_k of each layer k, and to the remaining
     leaves, to get the updates u:
 

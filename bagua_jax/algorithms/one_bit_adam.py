@@ -109,9 +109,9 @@ def one_bit_adam(
         the vector.
 
     Differences from the paper:
-        Entries that have had no gradient (v = 0) are not moved, because their momentum
-        is only compression error and would be divided by eps. DeepSpeed has one scale
-        for a whole buffer, while we have one for each owner's part of a bucket.
+        An entry with v = 0 is not moved until it has had enough gradient, because its
+        compression error would be divided by eps. DeepSpeed has one scale for a whole
+        buffer, while we have one for each owner's part of a bucket.
         DeepSpeed also never corrects the bias of the moments.
         A frozen variance that is far too small is revised (``revise_variance``).
 

@@ -25,8 +25,7 @@ zero. With error feedback the entry accumulates in the error until the error rea
 s/2; then s is sent. The error is thus at most s/2 and nothing is lost, but with the
 learning rate lr every parameter is off by up to lr * s/2, and changes in jumps of
 lr * s. These errors do not shrink with the gradient. An error beyond the largest value
-never becomes finite again. Such casts cause a warning without error feedback, and an
-exception with it.
+never becomes finite again. Such casts are refused, with and without error feedback.
 """
 
 import functools

@@ -225,7 +225,7 @@ class Models:
     through its own model. The loss stays that of the global batch, so masked means and
     batch statistics tie the workers together; :func:`bagua_jax.local_training` does
     not. It is a pytree, so ``optax.apply_updates``, ``jax.jit`` and checkpoints accept
-    it. A norm of the tree counts all n models: take that of ``mean()``.
+    it. A norm would count all n models, and is refused: take that of ``mean()``.
 
     Args:
         params: the initial model of all workers.

@@ -155,6 +155,7 @@ the optimizer included:
   same with `bagua_jax.flattened`.
 
 Memory and compile time are those of XLA for CPUs (Intel Xeon at 2 GHz, 2 busy cores, jax 0.12.1).
+Rows that name `blockwise` have the compile times of `keep_zero=False`.
 
 | algorithm | MB sent | share | messages | growth | memory | compile time | flat |
 |---|---:|---:|---:|---:|---:|---:|---:|

@@ -146,8 +146,8 @@ def one_bit_lamb(
         compressor's scale belongs to each owner's part of a bucket, not to a whole
         buffer. rho is not divided by its mean over layers, because a common factor has
         no effect if C(a x) = a C(x). If one of its two norms is zero, a trust ratio is
-        1 and does not enter the average. Entries that have had no gradient (v = 0) are
-        not moved by the momentum.
+        1 and does not enter the average. An entry with v = 0 is not moved by the
+        momentum until it has had enough gradient.
 
     References:
         Li et al., `1-bit LAMB: Communication Efficient Large-Scale Large-Batch Training

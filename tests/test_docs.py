@@ -190,6 +190,12 @@ def test_the_own_task_guide_runs_and_trains_an_accurate_model(tmp_path):
             [sys.executable, *words], cwd=tmp_path, text=True
         )
 
+    def accuracy(printed: str) -> float:
+        """Return the percentage in the last row of the printed table."""
+        return float(
+            re.findall(r"^bytegrad .*?([\d.]+)(?: ± .*?)?%", printed, re.M)[-1]
+        )
+
     python("make_csv.py")
     for line in blocks("own_task.md", "bash")[0].splitlines():
         words = [
@@ -200,14 +206,14 @@ def test_the_own_task_guide_runs_and_trains_an_accurate_model(tmp_path):
             "bytegrad",
         ]
         printed = python(*words)
-        assert float(re.findall(r": .*accuracy ([\d.]+)", printed)[-1]) > 0.8
+        assert accuracy(printed) > 80
     assert (tmp_path / "runs/flowers-sweep/report.html").exists()
-    assert "bytegrad, rate 0.3, seed 2: accuracy" in printed
+    assert "bytegrad: 9 runs" in printed
     assert python(*words, "--check").count(": finished") == 9
     for line in blocks("own_task.md", "bash")[1:]:  # a flax model, and four functions
         flags = "--algorithms", "bytegrad", "--no-figures"
         printed = python("-m", "bagua_jax.experiments", *shlex.split(line)[1:], *flags)
-        assert float(re.findall(r"bytegrad +([\d.]+)%", printed)[-1]) > 80
+        assert accuracy(printed) > 80
 
 
 def test_the_config_reference_documents_every_field():

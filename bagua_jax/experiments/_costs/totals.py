@@ -269,14 +269,14 @@ def why_unknown(run: Stored, cost: str) -> str:
         if "samples" in run.summary:
             return "its data decide how many gradients it takes."
         return (
-            "the run has no such record. `bagua-jax run` and `sweep` count them since "
-            "version 0.14; their --overwrite repeats an earlier run."
+            "the run has no such record. `bagua-jax run` and `sweep` count them; "
+            "their --overwrite repeats a stored run."
         )
     if cost not in LINKS:
         return _NO_PEERS
     return run.summary.get("unknown_uplink_or_downlink") or (
-        "the run has no such record. `bagua-jax run` and `sweep` count both links "
-        "since version 0.6; their --overwrite repeats an earlier run."
+        "the run has no such record. `bagua-jax run` and `sweep` count both links; "
+        "their --overwrite repeats a stored run."
     )
 
 

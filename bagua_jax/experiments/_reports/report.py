@@ -278,7 +278,7 @@ def _format_worker_range(
     if low == high:
         return low
     span = f"{low.removesuffix('%')}–{high}"
-    mean = summary.get(f"eval/{metric}_worker_mean")  # recorded since version 0.7
+    mean = summary.get(f"eval/{metric}_worker_mean")  # a stored run may lack it
     return span if mean is None else f"{percent.text(mean, factor)} ({span})"
 
 

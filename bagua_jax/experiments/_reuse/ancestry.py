@@ -7,7 +7,8 @@ any algorithm, and continues with that run's next batch; the counter starts agai
 
 The earlier run, its step and its number of workers are recorded in the new run's
 summary, and in ``ancestry.json`` in the new run's folder. The new run's records number
-its own steps, from 0. Its data have the ancestor's seed: :mod:`.._files.splits`.
+its own steps, from 0. Its data have the ancestor's seed; see
+:mod:`.._setup.data.split_seed`.
 """
 
 import dataclasses

@@ -376,6 +376,6 @@ def is_rounding(run: Run, now: Present, unequal: Collection[str]) -> bool:
     if tuple(begun.data) == now.fingerprint:  # an edit, unless it is back on its CPU
         return any(x.data == now.trace.data for x in sources.traces(run))
     first = integrity.glance(run.folder / "environment.json")
-    limits = machine.thread_limits()  # recorded since 0.13
+    limits = machine.thread_limits()  # a stored run may lack them
     has_other_threads = first.get("thread_limits", limits) != limits
     return has_other_threads or first.get("processor") != machine.processor()

@@ -20,7 +20,7 @@ def locodl(compressor, *, axis_name: str, local_steps: int, seed: int = 0):
     if compressor.facts.omega is None:
         raise ValueError(
             "locodl: the compressor must be unbiased and state its omega; got "
-            f"{compressor.facts.name}. Use randk(0.1, mask=private) or qsgd."
+            f"{compressor.facts.name}. Use randk(0.1) or qsgd."
         )
 
     def init(params):

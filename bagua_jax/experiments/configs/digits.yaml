@@ -1,5 +1,5 @@
 # Claim: Sixteen simulated workers reach the same accuracy on scikit-learn's digits with a fraction of the bytes.
-# Expected: test accuracy 96 to 98% for all; bytegrad and qadam send 26% of gradient_allreduce's bytes.
+# Expected: test accuracy 96 to 98% for all; bytegrad and qadam send 27 and 28% of gradient_allreduce's bytes.
 # Cost: 37 s of CPU time on an AMD EPYC, most of it compilation.
 # Command: bagua-jax run digits
 experiment: digits

@@ -1,5 +1,5 @@
 # Claim: If workers have different objectives, only the exact mean of gradients reaches the optimum.
-# Expected: the distance to the optimum is 6e-7 for gradient_allreduce, 5e-3 for bytegrad, 5e-4 for bytegrad with error feedback, 0.19 for decentralized, and 0.24 for async_model_average.
+# Expected: the distance to the optimum is 6e-7 for gradient_allreduce, 3e-3 for bytegrad, 5e-4 for bytegrad with error feedback, 0.19 for decentralized, and 0.24 for async_model_average.
 # Cost: 15 s of CPU time on an AMD EPYC, most of it compilation.
 # Command: bagua-jax run quadratic
 experiment: quadratic

@@ -1,6 +1,6 @@
 """Small networks as pure functions, with the same parameter names as in flax.
 
-Earlier versions used flax modules; these names keep their checkpoints and runs valid.
+Stored checkpoints have these names, so they must not change.
 """
 
 from collections.abc import Callable, Mapping

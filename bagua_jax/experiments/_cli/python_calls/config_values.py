@@ -85,7 +85,7 @@ class Writer:
                     "experiments.run: builds each transform itself, and got a finished "
                     "one. Pass its function and arguments, as in optimizer={'name': "
                     "optax.adam, 'learning_rate': 0.01} or algorithms=[{'name': "
-                    "bytegrad, 'block': 128}]."
+                    "bytegrad, 'error_feedback': 'both'}]."
                 )
             case functools.partial() if _is_of_algorithm(value):
                 function, arguments = _without_axis(value, {})

@@ -52,7 +52,7 @@ def has_server(runs: Sequence[Finished]) -> bool:
 def is_of_a_problem(run: Finished) -> bool:
     """Return whether the task is ``libsvm`` or a problem of ``from_loss``."""
     name = run.settings.get("task", "").partition("(")[0].strip()
-    # The second name is that of a problem in a run before 0.13.
+    # A stored run of a problem may have only the second name.
     return "from_loss" in run.summary or name in ("libsvm", "__objects__:LossProblem")
 
 

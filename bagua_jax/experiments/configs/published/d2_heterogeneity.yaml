@@ -1,6 +1,6 @@
 # Paper: Tang et al., D2: Decentralized Training over Decentralized Data, 2018 (arXiv 1803.07068); Yuan et al., Exact Diffusion, 2017 (arXiv 1702.05122).
 # Claim: If workers have different data, D-PSGD has an error proportional to the step size; D2 and exact diffusion converge like the exact mean.
-# Expected: the distance to the optimum is 0.06 for D-PSGD, and half as much at half the step size. It is 1e-5 for D2, and 2e-4 for exact diffusion, due to float32 rounding.
+# Expected: the distance to the optimum is 0.06 for D-PSGD, and half as much at half the step size. It is 2e-6 for D2, exact diffusion and the exact mean.
 # Cost: 15 s of CPU time on an AMD EPYC, most of it compilation.
 # Command: bagua-jax run published/d2_heterogeneity
 experiment: d2_heterogeneity

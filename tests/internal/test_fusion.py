@@ -57,4 +57,5 @@ def test_the_grid_of_blockwise_is_one_kernel():
     codec, x = blockwise(8, 128), jnp.ones(1024)
     payload = jax.eval_shape(lambda x: codec.compress(None, x, ())[0], x)
     text = jax.jit(lambda p: codec.decompress(p, x)).lower(payload).compile().as_text()
-    assert text.count(" fusion(") <= 3  # the grid, the elements, and perhaps a copy
+    divisions = 3 if jax.__version_info__ < (0, 12) else 0  # old XLA fuses none
+    assert text.count(" fusion(") <= 2 + divisions  # the grid, and the elements

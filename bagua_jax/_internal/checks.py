@@ -44,7 +44,7 @@ def _require_nonempty(tree: Any, caller: str) -> None:
         )
 
 
-def _require_same_structure(updates: Any, params: Any, caller: str) -> None:
+def require_same_structure(updates: Any, params: Any, caller: str) -> None:
     # Compare structures, not trees of shapes: a user's class may have no __eq__.
     found, wanted = map(_structure_and_shapes, (updates, params))
     if found != wanted:
@@ -97,7 +97,7 @@ def params_for(
     if params is None:
         return None
     if structure(params) == structure(updates):
-        _require_same_structure(updates, params, caller)
+        require_same_structure(updates, params, caller)
         return params
     other = _OtherParams(_mismatch(updates, params, caller))
     if structure(jax.eval_shape(init, updates)) != structure(state):
@@ -196,7 +196,7 @@ def require_gradients(
     require_floats(updates, caller)
     _require_nonempty(updates, caller)
     if params is not None:
-        _require_same_structure(updates, params, caller)
+        require_same_structure(updates, params, caller)
     replication.require_local(updates, axis_name, caller)
 
 
@@ -243,7 +243,7 @@ def require_weights(
     require_floats(updates, caller)
     require_floats(params, caller)
     _require_nonempty(updates, caller)
-    _require_same_structure(updates, params, caller)
+    require_same_structure(updates, params, caller)
     replication.require_own_updates(updates, axis_name, caller)
 
 

@@ -15,7 +15,7 @@ import numpy as np
 import optax
 
 from bagua_jax import branches
-from bagua_jax._internal import extra_args, replication
+from bagua_jax._internal import checks, extra_args, replication
 from bagua_jax._internal.replication import AxisName
 from bagua_jax.topologies import MixingStep
 
@@ -117,6 +117,8 @@ def recovering(
             return tx.update(updates, state, params, **extra)
         index = replication.axis_index(axis_name, caller)
         n = replication.axis_size(axis_name)
+        if params is not None:
+            checks.require_same_structure(updates, params, caller)
         state = recover(state, _read(state.stamp, index, n), params)
         result: Any = tx.update(updates, state._replace(stamp=None), params, **extra)
         own = jnp.stack([_square(index), jnp.float32(n)]).astype(state.stamp.dtype)

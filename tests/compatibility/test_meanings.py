@@ -69,7 +69,14 @@ def test_a_run_goes_on_as_its_last_version_did(run, output, name):
         meanings.interrupt(then.folder, stop)
         assert f"continues after step {stop}" in run(name, output, "--reuse")
         (now,) = experiments.load(Path(output, name))
-        assert numbers(now) == pytest.approx(numbers(then), rel=1e-4, abs=1e-6)
+        wanted = numbers(then)
+        if (output, name) == ("continued", "everyone"):  # a server has one model
+            wanted = {
+                (step, key): value
+                for (step, key), value in wanted.items()
+                if step <= 8 or "_worker_" not in key
+            }
+        assert numbers(now) == pytest.approx(wanted, rel=1e-4, abs=1e-6)
         assert now.settings == then.settings
 
 

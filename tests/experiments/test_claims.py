@@ -305,7 +305,7 @@ def test_the_table_says_diverged_instead_of_numbers():
     result = Result("wild", None, Finished(None, {}, row, [], [], None))
     console.print(report._table([result], console.width))
     (line,) = (x for x in console.file.getvalue().splitlines() if "wild" in x)
-    told = "wild diverged diverged diverged 1.23 kB 0.25 diverged 5"
+    told = "wild diverged diverged 1.23 kB 0.25 5"
     assert line.split() == told.split()
 
 
@@ -316,9 +316,7 @@ def test_all_published_configs_are_found():
     assert len(PUBLISHED) == 19
 
 
-# The config fp8_scale causes this warning on purpose.
 @pytest.mark.release_except("published/local_sgd_bias", "published/powersgd_rank")
-@pytest.mark.filterwarnings("ignore:.*the code needs a scale")
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_published_configs_have_a_header_and_claims(name):
     path = config.shipped()[name]

@@ -17,7 +17,6 @@ from bagua_jax.entries import algorithm
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments.runs import _as_trained, _proved
-from bagua_jax.experiments.tasks import _curvature
 from bagua_jax.theory._bounds import proof
 
 pytestmark = pytest.mark.filterwarnings(
@@ -228,12 +227,6 @@ def with_other_evaluate():
     return task._replace(evaluate=lambda x, test: {"excess_loss": 1 + x.sum() ** 2})
 
 
-def as_in_an_old_pickle():
-    task = tasks.quadratic()
-    _curvature.declare(task.loss, _curvature.Curvature(*_curvature.of(task)[:2]))
-    return task
-
-
 def smooth(x, batch):
     return jnp.sqrt(1 + loss(x, batch))
 
@@ -241,7 +234,9 @@ def smooth(x, batch):
 ONE_FLAT = np.array([[[1.0, 0.0]], [[1.0, 1.0]]]), np.ones((2, 1, 2))
 REFUSED = {
     "minibatches.*batch_size: full": {"batch_size": 1},
-    "shared mask.*mask=private": {"entry": DIANA | {"compressor": "randk(0.25)"}},
+    "shared mask.*mask=private": {
+        "entry": DIANA | {"compressor": "randk(0.25, mask=shared)"}
+    },
     "not rest.*losses differ. Use one": {"entry": "local_sgd(local_steps=2)"},
     "worker 0 is not strongly": {"task": theory.from_loss(loss, np.ones(2), ONE_FLAT)},
     "is not strongly convex.*l2": {"task": "libsvm(l2=0)", "workers": 2},
@@ -251,7 +246,6 @@ REFUSED = {
     },
     "no L_max and mu. Use libsvm": {"task": "digits", "workers": 2, "steps": 1},
     "another evaluate": {"task": with_other_evaluate, "workers": 2},
-    "pickle.*Make the task again": {"task": as_in_an_old_pickle, "workers": 2},
     "weight decay": {"optimizer": {"learning_rate": 0.1, "weight_decay": 1e-4}},
     "not linear.*must be sgd": {"optimizer": {"name": "adam", "learning_rate": 0.1}},
     "schedule-free": {

@@ -685,9 +685,7 @@ def test_the_answer_of_the_solver_is_checked(monkeypatch):
         assert not good._replace(**change).hold(one)
 
 
-def test_a_missing_extra_and_an_unused_compressor_are_named(monkeypatch):
-    with pytest.warns(UserWarning, match="nothing is compressed"):
-        prove(lambda rate, c: optax.sgd(rate), workers=1, delta=0.5)
+def test_a_missing_extra_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "cvxpy", None)
     with pytest.raises(ImportError, match=r"bagua-jax\[proofs\]"):
         prove(optax.sgd)

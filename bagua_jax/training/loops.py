@@ -111,7 +111,7 @@ def make(
         raise
     specs, types, promoted, args, arg_specs, traced = carried
     if flat and workers.num_workers > 1:
-        mistakes.check(workers, args, arg_specs, traced, promoted, caller, out)
+        mistakes.check(workers, step, args, arg_specs, traced, promoted, caller, out)
     example, example_traced = _trace_signature(args, arg_specs), traced
 
     def start(*args):

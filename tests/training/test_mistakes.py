@@ -176,12 +176,27 @@ SUMS = {
     "cast": lambda e, m, g: (m > 0).sum().astype(float),
     "two steps": lambda e, m, g: -(e * m).sum(1).sum(),
     "half": lambda e, m, g: 0.5 * e.sum() + m.sum(),
+    "halved": lambda e, m, g: 0.5 * e.sum(),
+    "thousands": lambda e, m, g: e.sum() / 1000,
 }
 NO_SUMS = {
     "mean of sums": lambda e, m, g: e.sum(1).mean(),
     "sum of means": lambda e, m, g: e.mean(0).sum(),
     "divided first": lambda e, m, g: (e / e.size).sum(),
     "multiplied": lambda e, m, g: e.sum() * (1 / len(e)),
+    "bits per token": lambda e, m, g: e.sum() / (jnp.log(2) * e.size),
+    "one float": lambda e, m, g: e.sum() / (np.log(2) * e.size),
+    "built in": lambda e, m, g: e.sum() / (np.log(2) * 18),
+    "built in, traced": lambda e, m, g: (e / (jnp.log(2) * 18)).sum(),
+    "twice the rows": lambda e, m, g: e.sum() / (2 * len(e)),
+    "half a mean": lambda e, m, g: 0.5 * e.sum() / len(e),
+    "percent": lambda e, m, g: m.sum() * (100 / len(e)),
+    "equal to a half": lambda e, m, g: e.sum() * (1.5 / len(e)),
+    "unbiased": lambda e, m, g: (e**2).sum() / (e.size - 1),
+    "guarded": lambda e, m, g: (e / jnp.maximum(len(e), 1)).sum(),
+    "ones": lambda e, m, g: (e / jnp.ones(e.shape).sum()).sum(),
+    "mean count": lambda e, m, g: (e / (psum(m.sum()) / 4)).sum(),
+    "fixed shape": lambda e, m, g: e.reshape(18).sum() * (100 / len(e)),
     "weighted": lambda e, m, g: (e * (m / m.sum())).sum(),
     "gradient": lambda e, m, g: (g**2).sum(),
     "summed by hand": lambda e, m, g: psum(m.sum()),
@@ -193,6 +208,18 @@ def test_only_a_sum_over_rows_needs_out(devices, name):
     refusal = pytest.raises(ValueError, match="is a sum over a worker's rows")
     with refusal if name in SUMS else contextlib.nullcontext():
         assert lower(OTHER_LOSSES["mean"], (SUMS | NO_SUMS)[name], rows=3)
+
+
+def test_bits_per_token_are_those_of_the_global_batch(devices):
+    mesh = jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])
+
+    @bagua_jax.data_parallel(mesh, axis="data")
+    def step(w, losses):
+        return w, losses.sum() / (np.log(2) * losses.size)
+
+    losses = np.arange(24.0, dtype="float32").reshape(12, 2)
+    _, bits = step(jnp.zeros(()), losses)
+    np.testing.assert_allclose(bits, losses.mean() / np.log(2), rtol=1e-6)
 
 
 def gather(x, axis="data"):

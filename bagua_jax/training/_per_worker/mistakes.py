@@ -5,7 +5,7 @@ A loss that was written for a global batch may mean something else on a part of 
 that compute it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -17,8 +17,13 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import jaxprs, replication, warning
 from bagua_jax._internal.jaxprs import forms, kinds
-from bagua_jax.training._per_worker import reductions
-from bagua_jax.training._per_worker.specs import batch_axis, leaf_names, spec_leaves
+from bagua_jax.training._per_worker import mapping, reductions
+from bagua_jax.training._per_worker.specs import (
+    batch_axis,
+    leaf_names,
+    shape_of,
+    spec_leaves,
+)
 
 _LOSS_MARKS = reductions.LOSS, reductions.WEIGHTED_LOSS
 
@@ -30,6 +35,7 @@ _GLOBAL_FIX = (
 
 def check(
     workers: Any,
+    step: Callable[..., Any],
     args: tuple,
     flat_specs: list,
     traced: Any,
@@ -41,6 +47,7 @@ def check(
 
     Args:
         workers: the workers that run the step.
+        step: the per-worker function.
         args: arguments of the step, the state first.
         flat_specs: specs of their leaves.
         traced: the step, as :func:`.mapping.trace` returns it.
@@ -67,8 +74,13 @@ def check(
         )
     is_state = jax.tree.structure(args[0]) == jax.tree.structure(traced.types)
     if caller == "data_parallel" and not is_state:
-        if out is None:
-            _require_no_sum(traced, found.sums, state_leaves)
+        if out is None and _returned_sums(traced, found.sums, state_leaves):
+            longer = _with_more_rows(workers, step, args, flat_specs)
+            sizes = reductions.numbers_that_differ(traced.jaxpr, longer)
+            found = reductions.find(
+                traced.jaxpr, workers.axes, rows, state_leaves, sizes
+            )
+            _require_no_sum(_returned_sums(traced, found.sums, state_leaves))
         for k in _returned_inputs(args, traced):
             raise ValueError(
                 f"data_parallel: argument {k} comes back from the step with different "
@@ -94,20 +106,46 @@ def _require_no_training(workers: Any, jaxpr: Any, leaf: str, caller: str) -> No
         )
 
 
-def _require_no_sum(traced: Any, sums: Sequence[bool], state_leaves: int) -> None:
+def _with_more_rows(
+    workers: Any, step: Callable[..., Any], args: tuple, flat_specs: list
+) -> Any | None:
+    """Return the step's jaxpr for twice the rows, or ``None`` if it refuses them."""
+
+    def doubled(x, spec):
+        x, axis = shape_of(x), batch_axis(workers, spec)
+        shape = [2 * n if d == axis else n for d, n in enumerate(x.shape)]
+        return jax.ShapeDtypeStruct(shape, x.dtype)
+
+    leaves, structure = jax.tree.flatten(args)
+    longer = structure.unflatten(map(doubled, leaves, flat_specs))
+    try:
+        return mapping.trace(workers, step, longer, flat_specs).jaxpr
+    except Exception:  # a size is built in
+        return None
+
+
+def _returned_sums(traced: Any, sums: Sequence[bool], state_leaves: int) -> list[str]:
+    """Name the outputs that are sums over rows, and would be averaged."""
     outputs = zip(
         leaf_names(traced.specs), jax.tree.leaves(traced.types), sums, strict=True
     )
-    for name, x, is_sum in [*outputs][state_leaves:]:
-        if is_sum and not x.ndim and jnp.issubdtype(x.dtype, jnp.inexact):
-            raise ValueError(
-                f"data_parallel: output {name} is a sum over a worker's rows, and "
-                "numbers are averaged over the workers by default. Pass out='sum' to "
-                "sum it over the workers, out='mean' to average it, or a tuple with "
-                "one of them for each output after the state. If it is the loss, "
-                "return a mean over rows, because the gradient is that of the workers' "
-                f"mean; {_GLOBAL_FIX}"
-            )
+    return [
+        name
+        for name, x, is_sum in [*outputs][state_leaves:]
+        if is_sum and not x.ndim and jnp.issubdtype(x.dtype, jnp.inexact)
+    ]
+
+
+def _require_no_sum(names: Sequence[str]) -> None:
+    for name in names:
+        raise ValueError(
+            f"data_parallel: output {name} is a sum over a worker's rows, and "
+            "numbers are averaged over the workers by default. Pass out='sum' to "
+            "sum it over the workers, out='mean' to average it, or a tuple with "
+            "one of them for each output after the state. If it is the loss, "
+            "return a mean over rows, because the gradient is that of the workers' "
+            f"mean; {_GLOBAL_FIX}"
+        )
 
 
 def _returned_inputs(args: tuple, traced: Any) -> list[int]:

@@ -8,11 +8,12 @@ import enum
 import functools
 import math
 import operator
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
+from jax.dtypes import float0
 from jax.extend.core import Literal
 
 from bagua_jax._internal import jaxprs, replication
@@ -36,6 +37,8 @@ class _Is(enum.Flag):
     OWN_MEAN = enum.auto()  # it has a term that is the model's, and divided by a count
     ROWS = enum.auto()  # it has a worker's rows
     SUM = enum.auto()  # it is a sum over these rows
+    TOTAL = enum.auto()  # it is the sum of all workers' counts
+    SIZE = enum.auto()  # it may be computed from a worker's number of rows or tokens
 
 
 _DIVIDED = _Is.BY_COUNT | _Is.OWN_MEAN
@@ -55,7 +58,11 @@ class Reductions(NamedTuple):
 
 
 def find(
-    jaxpr: Any, axes: Sequence[str], rows: Sequence[int | None], state_leaves: int
+    jaxpr: Any,
+    axes: Sequence[str],
+    rows: Sequence[int | None],
+    state_leaves: int,
+    sizes: Collection[int] = (),
 ) -> Reductions:
     """Read a step.
 
@@ -64,16 +71,33 @@ def find(
         axes: names of the workers' axes.
         rows: for each input that is a batch, a worker's number of rows.
         state_leaves: the number of inputs that belong to the state, and come first.
+        sizes: from :func:`numbers_that_differ`.
     """
     inputs = [_Is.OWN | _Is.ROWS if count else _Is.NOTHING for count in rows]
     for k, v in enumerate(jaxpr.invars[:state_leaves]):
         inputs[k] = _Is.MODEL if _is_float(v) else _Is.NOTHING
-    reader = _Reader(axes, {count for count in rows if count})
+    reader = _Reader(axes, {count for count in rows if count}, sizes)
     outputs = reader.run(forms.Body(jaxpr), inputs)
     return Reductions(
         reader.has_own_mean and not reader.weighs_gradients,
         [_Is.SUM in mark for mark in outputs],
     )
+
+
+def numbers_that_differ(jaxpr: Any, other: Any | None) -> set[int]:
+    """Return the ids of the literals that a trace with more rows does not confirm.
+
+    Python computes ``100 / len(x)`` before the trace, which only has the result.
+    """
+
+    def literals(jaxpr):
+        operands = (v for eqn in forms.all_equations(jaxpr) for v in eqn.invars)
+        return [v for v in operands if _number(v) is not None]
+
+    old, new = literals(jaxpr), [] if other is None else literals(other)
+    if len(old) != len(new):
+        return set(map(id, old))
+    return {id(a) for a, b in zip(old, new, strict=True) if _number(a) != _number(b)}
 
 
 def _join(marks: Sequence[_Is]) -> _Is:
@@ -90,15 +114,17 @@ def _shape(v: Any) -> tuple[int, ...]:
 
 def _number(v: Any) -> float | None:
     is_number = isinstance(v, Literal) and np.ndim(v.val) == 0
+    is_number = is_number and np.asarray(v.val).dtype != float0
     return abs(complex(v.val)) if is_number else None
 
 
 class _Reader:
     """Follows marks through a step."""
 
-    def __init__(self, axes: Sequence[str], rows: set[int]):
+    def __init__(self, axes: Sequence[str], rows: set[int], sizes: Collection[int]):
         self._axes = set(axes)
         self._rows = rows
+        self._sizes = sizes
         self._numbers: dict[Any, float] = {}  # variables that are copies of a literal
         self.has_own_mean = False
         self.weighs_gradients = False  # whether the step multiplies them by a count
@@ -110,6 +136,10 @@ class _Reader:
         )
 
     def _equation(self, eqn: Any, inputs: list[_Is]) -> list[_Is]:
+        inputs = [
+            mark | _Is.SIZE if id(v) in self._sizes else mark
+            for v, mark in zip(eqn.invars, inputs, strict=True)
+        ]
         if forms.label(eqn) == LOSS:
             self.has_own_mean |= _Is.OWN_MEAN in inputs[0]
         if kinds.is_copy(eqn):
@@ -135,6 +165,7 @@ class _Reader:
         if not _is_float(out):
             mark &= ~_Is.MODEL
         mark |= self._counts(eqn, inputs, out) | self._sums(eqn, inputs, out)
+        mark |= self._size(eqn, inputs, out)
         if not replication.varying_axes(out.aval) & self._axes:
             mark &= ~(_Is.OWN | _Is.COUNT | _Is.ROWS | _Is.SUM)
         return mark
@@ -186,14 +217,32 @@ class _Reader:
             mark &= ~_Is.SUM
         return mark if has_rows else mark & ~_Is.ROWS
 
+    def _size(self, eqn: Any, inputs: list[_Is], out: Any) -> _Is:
+        """Return the marks that concern a divisor which is equal on all workers."""
+        name, joined = eqn.primitive.name, _join(inputs)
+        if name in kinds.PSUMS and _Is.COUNT in joined:
+            return _Is.TOTAL
+        if _Is.OWN in joined or (_Is.MODEL in joined and _shape(out)):
+            return _Is.NOTHING
+        if name == "reduce_sum":  # such as that of a mask of ones
+            is_size = any(map(self._is_multiple, _shape(eqn.invars[0])))
+            is_size &= _Is.MODEL not in joined
+        else:
+            is_size = any(self._is_multiple(self._value(v) or 0) for v in eqn.invars)
+        is_mean_count = name == "div" and _Is.TOTAL in inputs[0]
+        return _Is.SIZE if is_size or is_mean_count else joined & _Is.SIZE
+
     def _averages(self, eqn: Any, inputs: list[_Is]) -> bool:
         """Return whether a product or a quotient may make a mean of a sum."""
         is_quotient = eqn.primitive.name == "div"
+        if any(mark & (_Is.SIZE | _Is.OWN) == _Is.SIZE for mark in inputs):
+            return True
         for k, (v, mark) in enumerate(zip(eqn.invars, inputs, strict=True)):
             if number := self._value(v):
                 divisor = number if is_quotient and k else 1 / number
-                is_whole = math.isclose(divisor, round(divisor), rel_tol=1e-4)
-                return is_whole and self._is_multiple(round(divisor))
+                if math.isclose(divisor, round(divisor), rel_tol=1e-4):
+                    return self._is_multiple(round(divisor))
+                return divisor > min(self._rows) / 2  # such as log(2) * BATCH_SIZE
             if mark & _Is.BY_COUNT or (is_quotient and k and mark & _Is.COUNT):
                 return True
         return _Is.SUM in _join(inputs)
@@ -201,5 +250,5 @@ class _Reader:
     def _value(self, v: Any) -> float | None:
         return _number(v) if isinstance(v, Literal) else self._numbers.get(v)
 
-    def _is_multiple(self, size: int) -> bool:
+    def _is_multiple(self, size: float) -> bool:
         return size > 0 and any(size % rows == 0 for rows in self._rows)

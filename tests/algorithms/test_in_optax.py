@@ -99,6 +99,15 @@ WRONG = {
     "adam, mean": (chain(ADAM, MEAN), BEFORE),
     "guarded adam, mean": (chain(optax.apply_if_finite(ADAM, 2), MEAN), BEFORE),
     "qadam, guarded adam": (chain(QADAM, optax.apply_if_finite(ADAM, 2)), TWO),
+    "rprop, mean": (chain(optax.rprop(0.1), MEAN), BEFORE),
+    "rprop in parts, mean": (
+        chain(optax.scale_by_rprop(0.1), optax.scale(-1), MEAN),
+        BEFORE,
+    ),
+    "local_sgd, rprop": (chain(LOCAL, optax.rprop(0.1)), LAST),
+    "qadam, rprop": (chain(QADAM, optax.rprop(0.1)), TWO),
+    "sam, mean": (chain(sam(ADAM), MEAN), BEFORE),
+    "qadam, sam": (chain(QADAM, sam(SGD)), TWO),
     "adam in parts, mean": (
         chain(optax.scale_by_adam(), optax.scale(-1), MEAN),
         BEFORE,
@@ -145,6 +154,12 @@ WRONG = {
 }
 RIGHT = {
     "clip, mean, adam, ema": chain(optax.clip(1.0), MEAN, ADAM, optax.ema(0.9)),
+    "mean, rprop": chain(MEAN, optax.rprop(0.1)),
+    "rprop, local_sgd": chain(optax.rprop(0.1), LOCAL),
+    "mean, sam": chain(MEAN, sam(ADAM)),
+    "sam for others": chain(
+        optax.masked(sam(ADAM), VECTOR), optax.masked(MEAN, MATRIX)
+    ),
     "no optimizer": chain(optax.clip_by_global_norm(1.0), MEAN),
     "momentum first": chain(optax.trace(0.9), optax.scale_by_lion(), MEAN),
     "ascent": chain(optax.scale(-1), MEAN, ADAM),
@@ -197,6 +212,24 @@ def test_a_chain_in_the_wrong_order_is_refused_in_every_call(name):
     for _ in range(2):
         with pytest.raises(ValueError, match=message):
             trace(tx)
+
+
+def test_an_optimizer_with_a_line_search_is_found():
+    def searching(*parts):
+        tx = chain(*parts)
+
+        def update(grads, state, params, value):
+            extra = {"grad": grads, "value_fn": optax.tree.norm}
+            return tx.update(grads, state, params, value=value, **extra)
+
+        return optax.GradientTransformationExtraArgs(tx.init, update)
+
+    lbfgs = optax.lbfgs()
+    with pytest.raises(ValueError, match=BEFORE):
+        trace(searching(lbfgs, MEAN))
+    with pytest.raises(ValueError, match=LAST):
+        trace(searching(LOCAL, lbfgs))
+    trace(searching(lbfgs, LOCAL))
 
 
 def test_sgd_before_the_mean_takes_the_steps_of_the_mean_gradient():

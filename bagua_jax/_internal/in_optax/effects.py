@@ -43,8 +43,21 @@ class Stretch(NamedTuple):
 def descends(stretch: Stretch) -> bool:
     """Return whether the transforms reverse the sign, as every optimizer does."""
     inputs = _Sign(True, False), _Sign(False, False), _Sign(False, False)
-    results, _ = _follow(stretch, inputs, _join_signs, lambda _: _sign_rule)
-    return any(sign.has_update and sign.is_negative for sign in results)
+    results, _ = _follow(
+        stretch, inputs, _join_signs, lambda _: _sign_rule, lambda x: not x.has_update
+    )
+    return any(x.has_update and x.is_negative for x in results) or _has_sam(stretch)
+
+
+def _has_sam(stretch: Stretch) -> bool:
+    """SAM ascends and descends in turns, so its result has no single sign."""
+
+    def is_sam(node):
+        return isinstance(node, optax.contrib.SAMState)
+
+    nodes = jax.tree.leaves([state for _, state in stretch.parts], is_leaf=is_sam)
+    cached = (jax.tree.leaves_with_path(x.cache) for x in nodes if is_sam(x))
+    return any(path in stretch.leaves for pairs in cached for path, _ in pairs)
 
 
 def only_negates(stretch: Stretch) -> bool:
@@ -64,7 +77,9 @@ def distorts(stretch: Stretch) -> bool:
     the new model, such as a projection.
     """
     inputs = frozenset({"move"}), frozenset({"state"}), frozenset({"model"})
-    results, state = _follow(stretch, inputs, _union, _move_rule)
+    results, state = _follow(
+        stretch, inputs, _union, _move_rule, lambda x: x == {"state"}
+    )
     remembers = any(marks & {"move", "scaled"} for marks in state)
     return any("scaled" in x or (remembers and {"move", "state"} <= x) for x in results)
 
@@ -198,14 +213,34 @@ def _arguments(stretch: Stretch) -> tuple[Any, Any, Any]:
     return stretch.updates, [state for _, state in stretch.parts], stretch.params
 
 
-def _follow(stretch: Stretch, inputs: Sequence[Any], join: Any, rule: Any):
-    """Mark updates, states and parameters; return the marks of updates and states."""
+def _follow(
+    stretch: Stretch,
+    inputs: Sequence[Any],
+    join: Any,
+    rule: Any,
+    is_late: Callable[[Any], bool] = lambda _: False,
+):
+    """Mark updates, states and parameters; return the marks of updates and states.
+
+    A result whose mark ``is_late`` gets that of the next step. ``optax.rprop`` needs
+    this, because it returns what the step before has stored.
+    """
     if (traced := trace(stretch)) is None:
         return [], []
     trees = zip(_arguments(stretch), inputs, strict=True)
     marks = [mark for tree, mark in trees for _ in jax.tree.leaves(tree)]
-    marks = jaxprs.propagate(traced[0], marks, join, rule(traced[0]))
-    return _split(stretch, traced, marks)
+
+    def step():
+        outputs = jaxprs.propagate(traced[0], marks, join, rule(traced[0]))
+        return _split(stretch, traced, outputs)
+
+    results, state = step()
+    updates, old, _ = map(jax.tree.leaves, _arguments(stretch))
+    if any(map(is_late, results)) and len(state) == len(old):
+        marks[len(updates) : len(updates) + len(old)] = state
+        pairs = zip(results, step()[0], strict=True)
+        results = [later if is_late(first) else first for first, later in pairs]
+    return results, state
 
 
 def _split(stretch: Stretch, traced: Any, marks: list[Any]) -> tuple[list, list]:

@@ -1,5 +1,6 @@
 """Refuse an algorithm in the wrong place of a chain, or inside the wrong wrapper."""
 
+import inspect
 import itertools
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
@@ -166,16 +167,29 @@ def _chains() -> list[Chain]:
 def _stretch(parts: Iterable[tuple[Any, Any]], chain: Chain, leaves: Any) -> Stretch:
     """Return the pure ones of some transforms of a running chain."""
     extra = {k: x for k, x in chain.extra_args.items() if purity.is_pure(x)}
-    return Stretch([*_pure_parts(parts)], chain.updates, chain.params, extra, leaves)
+    pure = [*_pure_parts(parts, chain.extra_args.keys() - extra.keys())]
+    return Stretch(pure, chain.updates, chain.params, extra, leaves)
 
 
-def _pure_parts(parts: Iterable[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
+def _pure_parts(
+    parts: Iterable[tuple[Any, Any]], withheld: set[str]
+) -> Iterator[tuple[Any, Any]]:
     """Skip impure transforms. Keep the pure parts of a chain, such as ``adamw``."""
     for update, state in parts:
-        if purity.is_pure(update):
+        if purity.is_pure(update) and not _requires(update, state, withheld):
             yield update, state
         else:
-            yield from _pure_parts(parts_of_chain(update, state))
+            yield from _pure_parts(parts_of_chain(update, state), withheld)
+
+
+def _requires(update: Any, state: Any, names: set[str]) -> bool:
+    """Return whether a transform needs one of these arguments, as line searches do."""
+    if not names:
+        return False
+    own = inspect.signature(update).parameters.values()
+    return any(x.name in names and x.default is x.empty for x in own) or any(
+        _requires(*part, names) for part in parts_of_chain(update, state)
+    )
 
 
 def _name(update: Any) -> tuple[str, str]:

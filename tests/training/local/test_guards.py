@@ -158,6 +158,7 @@ def test_a_built_in_size_is_refused_if_only_its_gradient_is_used():
         lambda w, x: jnp.sum(x @ w) / 12 * 2,
         lambda w, x: (jnp.sum(x @ w) / 12) / (jnp.sum(x**2) / 12),
         lambda w, x: jnp.sum(x @ w) * (1 / len(x)) / 12,
+        lambda w, x: jnp.sum(x @ w) / (6 * 4),  # own rows, and four accumulated steps
     ],
 )
 def test_other_uses_of_the_same_number_are_accepted(loss):

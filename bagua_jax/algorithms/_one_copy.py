@@ -6,6 +6,7 @@ The worker that finds its own stamp keeps its state, because it cannot know of t
 restart. The others change theirs to fit that one, and nothing is sent.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -17,6 +18,7 @@ import optax
 from bagua_jax import branches
 from bagua_jax._internal import checks, extra_args, replication
 from bagua_jax._internal.replication import AxisName
+from bagua_jax._internal.workarounds import mapped_branches
 from bagua_jax.topologies import MixingStep
 
 
@@ -55,7 +57,16 @@ class Restart(NamedTuple):
 
     def if_copy(self, change: Callable[[Any], Any], trees: Any) -> Any:
         """Change the trees of a copy, in a branch that costs other steps nothing."""
-        return branches.update_if(self.is_copy, change, trees, shares=(1, 0))
+        if not mapped_branches.is_under_vmap(self.is_copy):
+            return branches.update_if(self.is_copy, change, trees, shares=(1, 0))
+
+        # Simulated workers share one branch. A mapped one would have no reverse mode.
+        def change_copies(trees):
+            select = functools.partial(jnp.where, self.is_copy)
+            return jax.tree.map(select, change(trees), trees)
+
+        has_copy = mapped_branches.for_any_member(self.is_copy)
+        return branches.update_if(has_copy, change_copies, trees, shares=(1, 0))
 
     def public_shift(self, mixing: MixingStep) -> tuple[jax.Array, jax.Array]:
         r"""Fit public copies x to the keeper's disagreement :math:`d = (Wx - x)_k`.

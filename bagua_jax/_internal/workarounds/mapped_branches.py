@@ -14,13 +14,16 @@ from bagua_jax._internal import replication
 
 
 def may_be_mapped(choice: ArrayLike) -> bool:
-    """Return whether devices compute a branch's predicate or index under a ``vmap``.
+    """Return whether devices compute a branch's predicate or index under a ``vmap``."""
+    return bool(replication.manual_axes()) and is_under_vmap(choice)
+
+
+def is_under_vmap(choice: ArrayLike) -> bool:
+    """Return whether a value is computed inside a ``vmap``.
 
     The body of a scan is traced before it is mapped, so only the traces around it tell.
     A wrong answer costs bytes or time, and changes no result.
     """
-    if not replication.manual_axes():
-        return False
     trace = getattr(choice, "_trace", None)
     while trace is not None and type(trace).__name__ != "BatchTrace":
         trace = getattr(trace, "parent_trace", None)

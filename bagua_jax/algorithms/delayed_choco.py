@@ -108,6 +108,7 @@ def delayed_choco(
 
     Example:
         >>> from bagua_jax import compressors
+        >>> import jax.numpy as jnp
         >>> tx = delayed_choco(compressors.identity(), axis_name="workers",
         ...                    consensus_step_size=0.5, staleness=1)
         >>> def two_steps(x):

@@ -271,9 +271,10 @@ def test_a_learner_that_diverges_does_not_spoil_the_outer_model(tmp_path):
     with pytest.raises(FloatingPointError, match="not finite after step 2"):
         with Island(tmp_path, start, **PLAIN_MEAN) as island:
             island.step(island.step(start).at[1].set(jnp.inf))
-    with Island(tmp_path, start, **PLAIN_MEAN) as island:
-        # The learner would send this update when it leaves.
-        island.step(start * jnp.nan)
+    with pytest.raises(FloatingPointError, match="Its move was not sent"):
+        with Island(tmp_path, start, **PLAIN_MEAN) as island:
+            # The learner would send this update when it leaves.
+            island.step(start * jnp.nan)
     with Island(tmp_path, start, **PLAIN_MEAN) as island:
         assert island.step(island.step(start + 1, size=0), size=0).tolist() == [2] * 3
 
@@ -347,10 +348,9 @@ def test_a_learner_with_a_mismatched_model_or_options_is_refused(
 
 
 @pytest.mark.parametrize("option", [{"outer_learning_rate": 0}, {"outer_momentum": 1}])
-def test_an_outer_optimizer_at_the_end_of_its_range_warns(tmp_path, option):
-    with pytest.warns(UserWarning, match=f"with {next(iter(option))}="):
-        with Island(tmp_path, np.zeros(2, "f4"), local_steps=2, **option):
-            pass
+def test_an_outer_optimizer_at_the_end_of_its_range_is_refused(tmp_path, option):
+    with pytest.raises(ValueError, match=f"{next(iter(option))} must be in"):
+        Island(tmp_path, np.zeros(2, "f4"), local_steps=2, **option)
 
 
 def test_freed_memory_of_a_small_model_is_returned_now_and_then(tmp_path, monkeypatch):

@@ -132,7 +132,7 @@ def test_a_copy_lists_the_workers_of_a_lost_process(tmp_path):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="looks for dead processes")
 def test_folders_of_dead_processes_are_removed():
-    code = "from bagua_jax.elastic import memory; print(memory.make_folder())"
+    code = "from bagua_jax.elastic import _copy_files as x; print(x.make_folder())"
     said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     left = said.stdout.strip()
     assert os.path.isdir(left)

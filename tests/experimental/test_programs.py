@@ -203,7 +203,7 @@ def test_the_next_forward_pass_overlaps_with_the_last_exchange():
 
 def test_a_vector_is_packed_and_padded_by_one_program():
     workers = Workers.devices(N)
-    tx = REGISTRY["bytegrad"].factory(axis_name="workers")
+    tx = REGISTRY["bytegrad"].factory(axis_name="workers", block=None)
 
     def step(a, b):
         updates, _ = tx.update([a, b], tx.init([a, b]))

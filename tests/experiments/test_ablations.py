@@ -377,13 +377,13 @@ def test_a_table_says_if_it_charges_a_part_of_a_round(ratios, compare, monkeypat
     assert "part of their last round" not in compare(exact, until=1).table[-1]
 
 
-def test_a_narrow_table_says_where_the_errors_of_costs_are(
+def test_a_narrow_table_says_that_it_omits_the_errors_of_costs(
     ratios, compare, monkeypatch
 ):
-    assert "writes their errors" not in compare(ratios).out
+    assert "costs are means" not in compare(ratios).out
     monkeypatch.setenv("COLUMNS", "80")
     seen = compare(ratios)
-    assert "writes their errors" in seen.out
+    assert "costs are means" in seen.out
     assert "writes their errors" not in seen.table[-1]
 
 

@@ -120,7 +120,7 @@ def test_each_line_gets_only_the_overlap_that_it_has():
     near = functools.partial(pytest.approx, abs=2e-3)
     assert waiting(OPTIONS["8-bit gradients"]) == near(1.0625 / 24)  # the last layer
     assert waiting(OPTIONS["FSDP, 8 bits"]) == near(3 * 1.0625 / 2 / 24)
-    assert waiting(OPTIONS["bytegrad"]) == near(1)
+    assert waiting(OPTIONS["bytegrad"]) == near(1.0625)
     assert delayed("delayed_gradients", staleness=1) == near((4, 4))
     assert delayed("diloco", local_steps=2) == near((2, 2))
     copies = 8e8 / 25e9

@@ -433,6 +433,11 @@ REFUSED = [
     (BUFFERED, {"task": "event_loop:task(state=read)"}, "reads the model's state"),
     (entry("fedbuff", 2), EPOCHS | {"optimizer": "prodigy"}, "starts from a copy"),
     (entry("late_methods:remembering", 2), {}, "keep a model"),
+    (
+        entry("late_methods:extragradient", 2, local_steps=2, is_careful=False),
+        {},
+        "client.model",
+    ),
 ]
 
 
@@ -458,15 +463,10 @@ DOUBTED = {
     "untimed": ("fedbuff(local_steps=2)", UNTIMED, "no client of fedbuff is late"),
     "waits": (BAGUA | {"wait": None}, {}, "Add wait: never"),
     "size": ("fedasync", EPOCHS | {"weighting": "size"}, "size has no effect"),
-    "shifted": (
-        entry("late_methods:extragradient", 2, local_steps=2, is_careful=False),
-        {},
-        "client.model",
-    ),
 }
 
 
-@pytest.mark.release_except("recorded", "shifted")
+@pytest.mark.release_except("recorded")
 @pytest.mark.parametrize("name", DOUBTED)
 def test_a_doubtful_run_warns(train, name):
     algorithm, fields, doubt = DOUBTED[name]

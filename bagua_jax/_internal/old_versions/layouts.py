@@ -49,6 +49,7 @@ def older_fields(
         A decorator of the class. It can be used several times, once per version.
 
     Example:
+        >>> from typing import NamedTuple
         >>> @older_fields("count velocity")
         ... class State(NamedTuple):
         ...     count: jax.Array

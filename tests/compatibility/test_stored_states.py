@@ -306,6 +306,20 @@ def test_the_model_of_an_old_copy_is_found_or_asked_for(name):
         saving.upgrade((ema, x, state), (new_x, new_x, new))
 
 
+def test_an_old_copy_finds_a_parameter_whose_path_ends_that_of_another():
+    def tree(inner, outer):
+        return {"block": {"bias": np.float32([inner])}, "bias": np.float32([outer])}
+
+    x = tree(1, 2)
+    old = {"adapted": tree(11, 22)}
+    new = REGISTRY["exact_diffusion"].factory(axis_name="workers").init(x)
+    for found in (
+        saving.upgrade(old, new, params=x),
+        saving.upgrade((x, old), (x, new))[1],
+    ):
+        np.testing.assert_equal(jax.device_get(found.correction), tree(-10, -20))
+
+
 @pytest.mark.release_except("b9aecef4-d2")
 @pytest.mark.parametrize("name", ["choco_sgd", "d2", "relay_sgd", "ecd_psgd"])
 @pytest.mark.parametrize("version", ["b9aecef4", LAST])

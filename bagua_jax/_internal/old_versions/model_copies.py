@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax._internal import remainders
+from bagua_jax._internal import param_paths, remainders
 
 Arrays = Mapping[str, Any]
 
@@ -42,7 +42,8 @@ class Surroundings:
         """
         is_cut = hasattr(like, "from_whole") and "buckets/0" in copy
         shapes = _uncut(like) if is_cut else {k: x.shape for k, x in copy.items()}
-        sources = {name: self._source(name, s, place) for name, s in shapes.items()}
+        owners = _owners(self._outside, shapes)
+        sources = {k: self._source(k, s, owners, place) for k, s in shapes.items()}
         if None in sources.values():
             model = self._packed(shapes, place)
         else:
@@ -53,7 +54,9 @@ class Surroundings:
             model = {f"buckets/{k}": x for k, x in enumerate(pieces)}
         return {name: x - model[name].astype(x.dtype) for name, x in copy.items()}
 
-    def _source(self, name: str, shape: tuple[int, ...], place: str) -> Any:
+    def _source(
+        self, name: str, shape: tuple[int, ...], owners: Mapping[str, str], place: str
+    ) -> Any:
         """Return the name of the parameter that a leaf is a copy of, if it has one."""
         ends = {
             source: _common_end(source, name)
@@ -61,7 +64,9 @@ class Surroundings:
             if _fits(x.shape, shape) and not _is_local_remainder(source, place)
         }
         longest = max(ends.values(), default=0)
-        return self._one([k for k, end in ends.items() if end == longest], place)
+        closest = [k for k, end in ends.items() if end == longest]
+        own = [k for k in closest if owners.get(k) == name]
+        return self._one(own or closest, place)
 
     def _one(self, names: list[str], place: str) -> str | None:
         """Choose among parameters and their like, such as a moving average."""
@@ -121,6 +126,15 @@ def _refusal(place: str, reason: str) -> ValueError:
         f"{reason}. Pass the stored parameters of the same step, as the algorithm's "
         "update got them: upgrade(stored, like, params=...)."
     )
+
+
+def _owners(stored: Collection[str], leaves: Collection[str]) -> dict[str, str]:
+    """Pair stored arrays with a copy's leaves; ``out/kernel`` is not ``kernel``."""
+    names = list(leaves)
+    paths = [tuple(name.split("/")) for name in stored]
+    found = param_paths.owners(paths, [tuple(name.split("/")) for name in names])
+    pairs = zip(stored, found, strict=True)
+    return {source: names[k] for source, k in pairs if k is not None}
 
 
 def _common_end(a: str, b: str) -> int:

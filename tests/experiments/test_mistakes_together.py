@@ -12,6 +12,7 @@ from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments._config import secrets as _secrets
+from bagua_jax.experiments._config.strict_yaml import read_call_text
 from bagua_jax.experiments._setup import catalog
 
 pytestmark = pytest.mark.quick
@@ -107,6 +108,12 @@ def test_a_no_break_space_is_a_space_outside_of_quotes():
     for space in "\xa0", "\u202f", "\u200b ":
         assert config.read_yaml(text.replace(" ", space)) == config.read_yaml(text)
     assert config.read_yaml("path:\xa0'a\xa0b'") == {"path": "a\xa0b"}
+
+
+@pytest.mark.parametrize("name", ["a\u3000b.csv", "10.30\u202fAM.csv"])
+def test_the_name_of_a_file_keeps_its_spaces(name):
+    task = config.read_yaml(f"task:\xa0table(path={name},\xa0label=y)")["task"]
+    assert read_call_text(task) == {"name": "table", "path": name, "label": "y"}
 
 
 # --- passwords ---

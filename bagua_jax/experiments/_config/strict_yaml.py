@@ -41,9 +41,11 @@ _PARENTHESES = functools.reduce(  # balanced, and up to five deep
     lambda inner, _: rf"\((?:[^()#]++|{inner})*+\)", range(4), r"\([^()#]*+\)"
 )
 _WHOLE_CALL = re.compile(rf"[\w.:]++{_PARENTHESES}(?=\s*[,\]}}]|\s+#)")
-_ODD_SPACE = re.compile(  # or a quoted text, which keeps it
-    r"""(?<!\w)("[^"\n]*"|'[^'\n]*')"""
-    r"|([\xa0\u2000-\u200a\u202f\u205f\u3000])|[\u200b\u2060]"
+_SPACES = r"[\xa0\u2000-\u200a\u202f\u205f\u3000]"
+_QUOTED = r"""(?<!\w)(?:"[^"\n]*"|'[^'\n]*')"""
+_INSIDE_A_NAME = rf"(?<=\w){_SPACES}+(?=\w)"  # as of a file
+_ODD_SPACE = re.compile(  # or a text that keeps it
+    rf"({_QUOTED}|{_INSIDE_A_NAME})|({_SPACES})|[\u200b\u2060]"
 )
 
 

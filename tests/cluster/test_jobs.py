@@ -140,21 +140,26 @@ def test_the_manuals_own_loop_saves_and_continues(login):
 
 
 SCRIPT = """
-import numpy as np, yaml
+import jax, numpy as np, yaml
 import paced
 from bagua_jax import experiments
 
-factor = yaml.safe_load(open("settings.yaml"))["factor"] or np.random.uniform(1, 2)
+settings = yaml.safe_load(open("settings.yaml"))
+factor, start = (settings[k] or np.random.uniform(1, 2) for k in ("factor", "start"))
 plain = paced.task()
-task = plain._replace(loss=lambda *args: factor * plain.loss(*args))
+task = plain._replace(
+    init=lambda key: jax.tree.map(lambda x: x + start, plain.init(key)),
+    loss=lambda *args: factor * plain.loss(*args),
+)
 (run,) = experiments.run("my_experiment.yaml", task=task, figures=False)
 print("first loss", run.metrics[1]["train/loss"])
 """
 
 
-def submit_script(login, factor: str) -> str:
+def submit_script(login, factor: str = "1.0", start: str = "1.0") -> str:
+    """Submit SCRIPT, which draws a setting that is ``null`` without a seed."""
     (login.home / "train.py").write_text(SCRIPT)
-    (login.home / "settings.yaml").write_text(f"factor: {factor}")
+    (login.home / "settings.yaml").write_text(f"factor: {factor}\nstart: {start}")
     login.install(f"exec {shlex.quote(sys.executable)} train.py")
     return login.submit("--nodes=1 --ntasks-per-node=1")
 
@@ -167,17 +172,29 @@ def test_a_resubmitted_script_with_a_new_setting_trains_again(login):
     assert second == pytest.approx(2 * first)
 
 
-@pytest.mark.release
-def test_a_requeued_script_with_an_unseeded_draw_finishes(login):
+def requeue_script(login, **settings: str) -> str:
     login.sh("touch slow")
-    job = submit_script(login, "null")
+    job = submit_script(login, **settings)
     login.wait_for_steps(0)
     login.sh(f"scancel --batch --signal=USR1 {job}")
     login.until(lambda: steps(login, "stopped"))
     login.sh("rm slow")
-    assert login.ending(job) == "COMPLETED 1 0"
+    return job
+
+
+@pytest.mark.release
+def test_a_requeued_script_with_unseeded_initial_weights_finishes(login):
+    assert login.ending(requeue_script(login, start="null")) == "COMPLETED 1 0"
     assert steps(login, "continues") == steps(login, "stopped")
     assert "constants differed after a restart" in login.log()
+
+
+@pytest.mark.release
+def test_a_requeued_script_with_an_unseeded_draw_in_its_loss_stops(login):
+    assert login.ending(requeue_script(login, factor="null")) == "FAILED 1 1"
+    assert not steps(login, "continues")
+    assert "the task changed since the job began" in login.log()
+    assert "give every random draw a seed" in login.log()
 
 
 # --- the manual's script, with a few lines of the shell as its program ---

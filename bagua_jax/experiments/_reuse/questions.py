@@ -25,6 +25,7 @@ _OTHER_DATA = (
     "samples that it was trained on. If you have changed nothing, give every shuffle "
     "and split a seed"
 )
+_UNSEEDED = "If you have changed nothing, give every random draw a seed"
 
 
 def require_answers(
@@ -168,7 +169,10 @@ def _of_a_requeued_job(now: Present, verdict: Verdict) -> str:
     if not _can_go_on(now.run, now):
         return _OTHER_DATA
     is_edited = verdict.is_outdated or (verdict.is_open and not verdict.obstacle)
-    return f"{verdict} since the job began" if is_edited and verdict.is_certain else ""
+    if not (is_edited and verdict.is_certain):
+        return ""
+    changed = f"{verdict} since the job began"
+    return f"{changed}. {_UNSEEDED}" if verdict.parts and not verdict.files else changed
 
 
 def _in_words(verdict: Verdict) -> str:
@@ -178,7 +182,7 @@ def _in_words(verdict: Verdict) -> str:
     differs = f"{verdict.named_parts} {verb} from today's"
     if verdict.obstacle:
         return f"{differs}, and {verdict.obstacle}"
-    return f"{differs}. If you have changed nothing, give every random draw a seed"
+    return f"{differs}. {_UNSEEDED}"
 
 
 def _unseen(run: Run, now: Present, verdict: Verdict) -> str:

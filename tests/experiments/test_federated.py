@@ -261,7 +261,7 @@ def test_the_workers_own_models_are_tested_unless_turned_off(monkeypatch, on_dev
         ({"sharding": "own_federated:bad_split(empty)"}, "client 4 empty"),
         ({"sharding": "own_federated:bad_split(mask)"}, "np.flatnonzero"),
         ({"sharding": "own_federated:bad_split(count)"}, "returned 4 clients"),
-        ({"sharding": "natural"}, "clients= to from_model"),
+        ({"sharding": "natural"}, "clients= to table or from_model"),
         ({"sharding": "dirichlet_classes(0.01)", "workers": 20}, "a client has 0"),
         ({"sharding": "shards(7)"}, "need 35 samples"),
         ({"algorithms": ["own_federated:fednova(fault=median)"]}, "weighting: equal"),

@@ -94,6 +94,7 @@ def test_only_runs_from_before_a_correction_are_named(tmp_path, words):
         ("task.py", b"from_model(m, x, y, loss=masked)", b"from_model(m, x, y)"),
         ("table.json", b'{"label_scale": 2.5}', b'{"classes": ["a", "b"]}'),
         ("table.json", b'{"features": ["Id", "a"]}', b'{"features": ["paid"]}'),
+        ("table.json", b'{"features": ["index"]}', b'{"features": ["price index"]}'),
         ("a.txt", "ένα δύο".encode()[:-1], "ένα δύο".encode()),
         ("a.txt", "ένα".encode() + b"\xe9", b"caf\xe9"),
         (
@@ -102,7 +103,15 @@ def test_only_runs_from_before_a_correction_are_named(tmp_path, words):
             b"diverged: the loss",
         ),
     ],
-    ids=["labels", "regression", "row numbers", "cut letter", "stray byte", "metric"],
+    ids=[
+        "labels",
+        "regression",
+        "ids",
+        "row numbers",
+        "cut letter",
+        "stray byte",
+        "metric",
+    ],
 )
 def test_faults_that_show_in_the_files_of_a_run(tmp_path, file, touched, untouched):
     run = Run(experiment="a", task="language", algorithm=AlgorithmConfig("bytegrad"))

@@ -1,5 +1,6 @@
 """A stored run keeps the meaning of the version that trained it, and says so."""
 
+import importlib
 import json
 import shutil
 import sys
@@ -11,7 +12,7 @@ from compatibility import meanings, stored_runs
 from compatibility.stored_runs import numbers
 
 from bagua_jax import experiments
-from bagua_jax._internal.old_versions.runs import checkpoints
+from bagua_jax._internal.old_versions.runs import checkpoints, old_defaults
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import cli
@@ -63,7 +64,7 @@ def test_a_run_goes_on_as_its_last_version_did(run, output, name):
         code = Path("untyped.py").read_text()
         typed = code.replace("codec=None", "codec: compressors.Compressor = None")
         Path("untyped.py").write_text(typed)
-        del sys.modules["untyped"]
+        importlib.reload(sys.modules["untyped"])
         run(name, output, "--reuse")
     for stop in 8, 12:  # this version writes the second checkpoint
         meanings.interrupt(then.folder, stop)
@@ -176,3 +177,14 @@ def test_a_dumped_config_takes_another_length(length, tmp_path):
     path.write_text(f"{config.dump(config.parse_experiment(fields))}{length}: 3\n")
     with pytest.warns(UserWarning, match=f"{length} is the length"):
         assert config.load(path) == config.parse_experiment(fields | {length: 3})
+
+
+@pytest.mark.parametrize(
+    ("version", "meant"),
+    [("0.16.0", 'table(path="t.csv", keep=["Id"])'), ("0.17.0", "t.csv")],
+)
+def test_a_stored_table_keeps_its_column_of_ids(tmp_path, version, meant):
+    features = {"features": ["Id", "price index", "kind=grid_id"]}
+    (tmp_path / "table.json").write_text(json.dumps(features))
+    found = old_defaults.with_its_ids(version, {"task": "t.csv"}, tmp_path)
+    assert found == {"task": meant}

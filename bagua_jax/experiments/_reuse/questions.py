@@ -141,7 +141,10 @@ def _reason(now: Present, *, reuse: bool, takes_duplicate: bool) -> str:
     if not verdict.can_be_kept:
         return f"{verdict}, so it cannot continue"
     if not is_finished and (advice := _lacking_types(run)):
-        return f"its version built objects for arguments without a type.{advice}"[:-1]
+        return (
+            f"its version built objects for arguments without a type.{advice} "
+            "If it is text, annotate it as `str`"
+        )
     if reuse:
         return ""
     if decisions.is_requeued(now):

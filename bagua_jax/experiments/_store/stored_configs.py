@@ -87,6 +87,7 @@ def earlier(run: Run, folder: Path) -> list[Run]:
     found = []
     for version in old_defaults.earlier_versions(folder):
         then = old_defaults.as_in(version, config, unset)
+        then = old_defaults.with_its_ids(version, then, folder)
         (old,) = then["algorithms"]
         fields = {k: then.get(k) for k in _FIELDS if then.get(k) != config.get(k)}
         others = {k: x for k, x in old.items() if x != entry.get(k)}

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bagua_jax._internal.old_versions.runs import files
+from bagua_jax._internal.old_versions.runs import files, old_defaults
 from bagua_jax._internal.old_versions.runs.facts import Facts
 from bagua_jax._version import __version__
 
@@ -174,7 +174,7 @@ ROWS = (
     Correction(
         "0.17",
         "a column of ids among the features, which can give the label away",
-        {"table.features": r"(?i:'(.*[ _])?(id|idx|index|nr|row)')|[a-z]I[Dd]'"},
+        {"table.features": f"'({old_defaults.ID})'"},
     ),
     Correction(
         "0.17",

@@ -64,6 +64,9 @@ _STAMP = re.compile(r"^# bagua-jax (\S+), format (\d+), run \w+\r?$", re.MULTILI
 _NOTED_VERSION = re.compile(r"^# has the meaning of version: (\S+)", re.MULTILINE)
 _TABLE = re.compile(r".*\.(csv|tsv|txt)", re.IGNORECASE)  # short for table(path=...)
 
+ID = r"(?i:([^'=]*[ _])?(id|idx)|(row[ _]?)?(index|nr|row))|[^'=]*[a-z]I[Dd]"
+"""Matches the whole name of a table's column that probably numbers its rows."""
+
 
 def today(config: Any, path: Path) -> Any:
     """Return the content of a config file, with its old meaning if a run stored it.
@@ -84,7 +87,8 @@ def today(config: Any, path: Path) -> Any:
     config = config | {"algorithms": [entry]}
     version = _meant_by(files.content(path).decode(errors="replace"), folder)
     # Version 0.8 wrote its own default for this whenever it opened a folder.
-    return as_in(version, config, unset=["revise_variance"])
+    config = as_in(version, config, unset=["revise_variance"])
+    return with_its_ids(version, config, folder)
 
 
 def _meant_by(text: str, folder: Path) -> str:
@@ -145,6 +149,19 @@ def as_in(
     if files.is_before(version, "0.8") and _takes_everyone(config):
         del config["participation"]  # the workers had no server
     return config | {"algorithms": [entry]}
+
+
+def with_its_ids(
+    version: str, config: Mapping[str, Any], folder: Path
+) -> dict[str, Any]:
+    """Keep a table's columns of ids, if the run in a folder had them as features."""
+    features = files.document(folder / "table.json").get("features", ())
+    ids = [name for name in features if re.fullmatch(ID, name)]
+    row = Default("0.17", "table", "keep", json.dumps(ids, ensure_ascii=False))
+    task = config.get("task")
+    if ids and isinstance(task, str) and files.is_before(version, row.changed_in):
+        return {**config, "task": _task_with_default(task, row)}
+    return dict(config)
 
 
 def _with_default(

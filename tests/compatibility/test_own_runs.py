@@ -21,6 +21,13 @@ pytestmark = [
 ]  # they may be advised
 
 HERE = Path(__file__).parent
+ANNOTATIONS = {
+    "objects_without_types": (
+        "full(up_compressor, share,",
+        "full(up_compressor: 'Compressor', share: float,",
+    ),
+    "text_for_a_graph": ("gossip(graph,", "gossip(graph: str,"),
+}
 
 
 def recorded():
@@ -48,11 +55,17 @@ def test_a_run_continues_and_repeats_with_its_numbers(unpacked, capsys, name):
     (then,) = experiments.load(Path("runs", name))
     (then.folder / "summary.json").unlink()
     shutil.rmtree(then.folder / "checkpoints" / str(STEPS))
+    if name in ANNOTATIONS:  # the changelog's step for arguments without a type
+        code = Path("stored_code.py")
+        code.write_text(code.read_text("utf-8").replace(*ANNOTATIONS[name]), "utf-8")
+    wanted = numbers(then)
+    if name in ("sampled", "local_epochs"):  # a server has one model
+        wanted = {key: x for key, x in wanted.items() if "_worker_" not in key[1]}
     for output in "runs", "again":
         flags = "--no-figures", "--reuse", "--output", output
         assert cli.main(["run", f"{name}.yaml", *flags]) == 0
         assert ("continues after" in capsys.readouterr().out) == (output == "runs")
         (now,) = experiments.load(Path(output, name))
         assert now.folder.name == then.folder.name
-        found = {key: numbers(now).get(key) for key in numbers(then)}
-        assert found == pytest.approx(numbers(then), rel=1e-4, abs=1e-6)
+        found = {key: numbers(now).get(key) for key in wanted}
+        assert found == pytest.approx(wanted, rel=1e-4, abs=1e-6)

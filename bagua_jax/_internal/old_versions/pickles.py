@@ -120,8 +120,11 @@ class _Unpickler(pickle._Unpickler):
 
     def _call(self) -> None:
         args, function = self.stack.pop(), self.stack.pop()
+        if isinstance(function, Lost):
+            self.stack.append(function)
+            return
         try:
-            found = function if isinstance(function, Lost) else function(*args)
+            found = function(*args)
         except (ImportError, AttributeError):
             # These two look up a method, and a module that a closure uses.
             if function.__name__ not in ("getattr", "subimport"):
@@ -155,7 +158,7 @@ class _Unpickler(pickle._Unpickler):
         if _is_our_plain_tuple(self.stack[-2]):
             self._fill_fields(self.stack.pop())
             return
-        pickle._Unpickler.dispatch[pickle.BUILD[0]](self)
+        pickle._Unpickler.dispatch[pickle.BUILD[0]](self)  # pyright: ignore[reportArgumentType]
         made = self.stack[-1]
         if type(made).__name__ == "AlgorithmConfig" and _is_ours(type(made).__module__):
             arguments = renamed_arguments.translate(made.name, made.arguments)

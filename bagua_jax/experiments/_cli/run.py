@@ -61,9 +61,9 @@ def execute(command: RunCommand) -> base.Outcome:
         from bagua_jax.experiments._reports.time_and_bytes import clock, simulated
 
         simulated.require_no_clock(config)
-        flags = command.clock, command.network, command.gradient_seconds
+        given = command.clock, command.network, command.gradient_seconds
         is_file = Path(command.network or command.clock.rpartition(":")[0]).is_file()
-        timed = clock.from_flags(*flags, config.workers if is_file else config.taking)
+        timed = clock.from_flags(*given, config.workers if is_file else config.taking)
     if command.check:
         return base.Outcome(_check_and_list_runs(command))
 

@@ -328,7 +328,7 @@ def test_all_processes_of_a_launch_keep_the_earlier_default(defaults):
     shutil.rmtree(defaults.folder)
     del ends[defaults.folder]
     config.write_text(text)
-    defaults.give(*launch, "--no-figures")
+    defaults.give(*launch, "--no-figures", "--reuse")  # 0.2.0 has a known fault
     assert "an earlier version began" in (folder / "log.txt").read_text()
     assert defaults.ends() == ends
 

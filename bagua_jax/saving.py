@@ -159,6 +159,11 @@ def upgrade(stored: Any, like: Any = None, *, params: Any = None) -> Any:
         stored, lost = _read_file(stored)
         if like is None:
             return stored
+    if like is None:
+        raise ValueError(
+            "saving.upgrade: `like` is missing, and only a file opens without it. Pass "
+            "a state as init returns it: saving.upgrade(stored, tx.init(params))."
+        )
     if not _is_keyed_by_path(stored):
         stored = to_arrays(_only_arrays(_from_leaves(stored, like)))
     arrays = states.with_known_weights(_of_state(stored, like))

@@ -137,14 +137,17 @@ def test_the_arrays_of_a_train_state_open_although_its_functions_are_lost(monkey
 
     net, apply = gone.Net(), gone.apply
     tx = algorithms.diloco(axis_name="w", local_steps=2)
-    like = Copied.create(apply_fn=None, params=jnp.zeros(3), tx=tx)
-    state = like.replace(apply_fn=lambda: (gone, net.run, apply), params=jnp.ones(3))
+    like = Copied.create(apply_fn=None, params={"w": jnp.zeros(3)}, tx=tx)
+    trained = {"w": jnp.ones(3)}
+    state = like.replace(apply_fn=lambda: (gone, net.run, apply), params=trained)
     data, alone = cloudpickle.dumps(state.replace(step=7)), pickle.dumps([apply, 1])
     monkeypatch.delitem(sys.modules, gone.__name__)
     monkeypatch.setattr(cloudpickle.cloudpickle, "_DYNAMIC_CLASS_TRACKER_BY_ID", {})
     found = saving.upgrade(io.BytesIO(data), like)
-    assert (found.step, found.params.tolist(), found.tx) == (7, [1, 1, 1], tx)
+    assert (found.step, found.params["w"].tolist(), found.tx) == (7, [1, 1, 1], tx)
     with pytest.raises(RuntimeError, match="_gone.apply was pickled"):
         saving.upgrade(alone)[0]()
     with pytest.raises(ValueError, match="lost: bagua_jax._gone.apply"):
         saving.upgrade(alone, [0, 0])
+    with pytest.raises(ValueError, match="`like` is missing"):
+        saving.upgrade(trained)

@@ -35,13 +35,18 @@ def bound(b2: ArrayLike, updates: ArrayLike) -> jax.Array:
 
 
 def revised(
-    nu: optax.Updates, mu: optax.Updates, eps: float, limit: ArrayLike = BOUND
+    nu: optax.Updates,
+    mu: optax.Updates,
+    eps: float,
+    limit: ArrayLike = BOUND,
+    *,
+    bias: ArrayLike = 1.0,
 ) -> optax.Updates:
     """Set the variance to ``mu**2`` where the momentum exceeds the limit.
 
     Such an entry then moves by one learning rate. Clipping the quotient instead would
     move it by ten in every later step. A variance of 0 stays, and an infinite momentum
-    gives a quotient that is not finite.
+    gives a quotient that is not finite. ``nu`` holds the variance times ``bias``.
 
     Example:
         >>> revised(jnp.array([1, 1e-6, 0]), jnp.full(3, 2.0), 1e-8).tolist()
@@ -49,8 +54,8 @@ def revised(
     """
 
     def revise(v, m):
-        is_stale = (v > 0) & (jnp.abs(m) > limit * (jnp.sqrt(v) + eps))
-        return jnp.where(is_stale, m * m, v)
+        is_stale = (v > 0) & (jnp.abs(m) > limit * (jnp.sqrt(v / bias) + eps))
+        return jnp.where(is_stale, bias * m * m, v)
 
     return jax.tree.map(revise, nu, mu)
 
@@ -61,7 +66,12 @@ def unless_dormant(mu: optax.Updates, nu: optax.Updates) -> optax.Updates:
 
 
 def added_up(
-    sums: optax.Updates, mean: optax.Updates, nu: optax.Updates, eps: float
+    sums: optax.Updates,
+    mean: optax.Updates,
+    nu: optax.Updates,
+    eps: float,
+    *,
+    bias: ArrayLike = 1.0,
 ) -> tuple[optax.Updates, optax.Updates]:
     """Add a message to the sums of dormant entries, and wake those that stand out.
 
@@ -70,6 +80,7 @@ def added_up(
         mean: the new message.
         nu: the variance.
         eps: added to the size of a message.
+        bias: ``nu`` holds the variance times this number.
 
     Returns:
         The new sums, with ``mean`` in the other entries, and the new variance. An
@@ -83,7 +94,7 @@ def added_up(
 
     def wake(total, latest, v):
         stands_out = jnp.abs(total) > _WAKING * (jnp.abs(latest) + eps)
-        return jnp.where((v == 0) & stands_out, (total / 2) ** 2, v)
+        return jnp.where((v == 0) & stands_out, bias * (total / 2) ** 2, v)
 
     sums = jax.tree.map(lambda s, m, v: jnp.where(v == 0, s + m, m), sums, mean, nu)
     return sums, jax.tree.map(wake, sums, mean, nu)

@@ -107,7 +107,8 @@ def des_loc(
         )
 
     def step(updates, state, params, plan):
-        count, grads = branches.increment(state.count), precision.wide(updates)
+        count = branches.increment(state.count)
+        grads = moments.without_spikes(updates)
         mu = optax.tree.update_moment(grads, state.mu, b1, 1)
         nu = optax.tree.update_moment_per_elem_norm(grads, state.nu, b2, 2)
         direction = moments.precondition(

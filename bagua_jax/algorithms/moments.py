@@ -6,10 +6,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from bagua_jax._internal import precision
 from bagua_jax.algorithms import rates
 from bagua_jax.compressors.numerics import is_finite
 
-__all__ = ["decayed", "descend", "precondition", "unbiased"]
+__all__ = ["decayed", "descend", "precondition", "unbiased", "without_spikes"]
 
 
 def unbiased(moment: Any, decay: Any, step: jax.Array) -> Any:
@@ -17,6 +18,23 @@ def unbiased(moment: Any, decay: Any, step: jax.Array) -> Any:
     # Strict dtype promotion refuses a Python number with an integer array.
     count = step.astype(jnp.result_type(float))
     return optax.tree.bias_correction(moment, decay, count)
+
+
+def without_spikes(grads: optax.Updates) -> optax.Updates:
+    """Cast to float32 or wider, and set finite entries to 0 if their squares overflow.
+
+    In Adam such an entry only stops itself. A compressor would spread its momentum to
+    other entries, and so would workers whose variances differ.
+
+    Example:
+        >>> without_spikes(jnp.array([2, 1e25, jnp.inf])).tolist()
+        [2.0, 0.0, inf]
+    """
+
+    def usable(g):
+        return jnp.where(is_finite(g) & ~is_finite(g * g), 0, g)
+
+    return jax.tree.map(usable, precision.wide(grads))
 
 
 def precondition(mu: Any, nu: Any, eps: float) -> Any:

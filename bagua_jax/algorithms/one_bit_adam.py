@@ -51,8 +51,7 @@ def one_bit_adam(
     .. math::
         m_t = \beta_1 m_{t-1} + (1 - \beta_1) g_t,\quad
         v_t = \beta_2 v_{t-1} + (1 - \beta_2) g_t^2,\quad
-        u_t = -\gamma_t \frac{m_t / (1 - \beta_1^t)}
-        {\sqrt{v_t / (1 - \beta_2^t)} + \epsilon}
+        \hat v = \frac{v_t}{1 - \beta_2^t}
 
     and for t > W, with :math:`C(x) = \frac{\|x\|_2}{\sqrt d}\,\mathrm{sign}(x)` and
     error feedback at the worker (d) and at the owner of each part (e):
@@ -61,8 +60,12 @@ def one_bit_adam(
         p^i = \beta_1 m_{t-1} + (1 - \beta_1) g_t^i + d^i_{t-1},\quad
         c^i = C(p^i),\quad d^i_t = p^i - c^i
 
-        q = \tfrac1n \sum_i c^i + e_{t-1},\quad m_t = C(q),\quad e_t = q - m_t,\quad
-        u_t = -\gamma_t \frac{m_t}{\sqrt{v_W} + \epsilon}
+        q = \tfrac1n \sum_i c^i + e_{t-1},\quad m_t = C(q),\quad e_t = q - m_t
+
+    On all steps, with :math:`\hat v` frozen after step W:
+
+    .. math::
+        u_t = -\gamma_t \frac{m_t / (1 - \beta_1^t)}{\sqrt{\hat v} + \epsilon}
 
     g^i is the gradient of worker i, g is the mean gradient, m and v are Adam's moments,
     and u is the returned update. The owner of a part is the worker that averages it. In
@@ -72,19 +75,16 @@ def one_bit_adam(
         compressor: C, stateless: a contraction such as ``sign("l1")``, or the paper's
             ``sign("l2")``, which is not a contraction on vectors with few large
             elements.
-        warmup_steps: W, at least 1; static. 15 to 25 % of the run in the paper. Below a
-            few times 1/(1 - b2) the frozen variance is too small, because it is not
-            corrected for its start at zero, and the step grows by 1/sqrt(1 - b2^W).
+        warmup_steps: W, at least 1; static. 15 to 25 % of the run in the paper.
         weight_decay: lambda, 0 or more; ``None`` is 0. As in DeepSpeed and AdamW, every
             update gets the term -gamma lambda x, which is not sent. It needs ``params``
             unless it is 0.
         bucket_bytes: target bucket size in bytes, counted in the updates' dtype;
             static. Every part of a bucket has one scale.
-        revise_variance: whether v becomes m^2 in entries where the size of m / sqrt(v)
-            exceeds both 10 and 3 / sqrt(1 - b2^W), after W updates of v; static.
-            ``False`` is the published rule, by which a rare word can move its row by a
-            million learning rates. A spike slows its entries for the rest of the run,
-            so clip gradients that spike.
+        revise_variance: whether v becomes m^2 in entries where m exceeds ten times the
+            root of the bias-corrected v; static. ``False`` is the published rule, by
+            which a rare word can move its row by a million learning rates. A spike
+            slows its entries for the rest of the run, so clip gradients that spike.
             An entry with v = 0 had no gradient in the warm-up. It sends its gradients
             without momentum, and m adds up the results. Once m exceeds five times the
             latest result, v becomes m^2 / 4 and it moves. With ``False`` it stays.
@@ -112,7 +112,7 @@ def one_bit_adam(
         An entry with v = 0 is not moved until it has had enough gradient, because its
         compression error would be divided by eps. DeepSpeed has one scale for a whole
         buffer, while we have one for each owner's part of a bucket.
-        DeepSpeed also never corrects the bias of the moments.
+        We correct the bias of the moments in both phases, and DeepSpeed in neither.
         A frozen variance that is far too small is revised (``revise_variance``).
 
     References:
@@ -153,7 +153,7 @@ def one_bit_adam(
         def warm_up(carry):
             mu, nu = carry
             mean = primitives.exact_mean(grads, plan, axis_name=axis_name)
-            mean = precision.wide(mean)
+            mean = moments.without_spikes(mean)
             mu = optax.tree.update_moment(mean, mu, b1, 1)
             return mu, optax.tree.update_moment(mean, nu, b2, 2)
 
@@ -161,7 +161,7 @@ def one_bit_adam(
             mu, nu, error = carry
             old = _stale_variance.unless_dormant(mu, nu) if revise_variance else mu
             mean, error = scatter_reduce(
-                optax.tree.update_moment(precision.wide(grads), old, b1, 1),
+                optax.tree.update_moment(moments.without_spikes(grads), old, b1, 1),
                 error,
                 plan,
                 compressor,
@@ -172,19 +172,19 @@ def one_bit_adam(
             mean = primitives.vary_like(mean, mu)
             if not revise_variance:
                 return mean, nu, error
-            mu, nu = _stale_variance.added_up(mu, mean, nu, eps)
-            limit = _stale_variance.bound(b2, warmup_steps)
-            return mu, _stale_variance.revised(nu, mu, eps, limit), error
+            bias = 1 - b2**warmup_steps
+            mu, nu = _stale_variance.added_up(mu, mean, nu, eps, bias=bias)
+            mu_hat = moments.unbiased(mu, b1, step)
+            return mu, _stale_variance.revised(nu, mu_hat, eps, bias=bias), error
 
         warm = step <= warmup_steps
         mu, nu = branches.update_if(warm, warm_up, (state.mu, state.nu), shares=(1, 0))
         mu, nu, error = branches.update_if(
             ~warm, compressed_step, (mu, nu, state.error), shares=(0, 1)
         )
-        seen = jnp.where(warm, step.astype(jnp.float32), jnp.inf)
-        direction = moments.precondition(
-            moments.unbiased(mu, b1, seen), moments.unbiased(nu, b2, seen), eps
-        )
+        mu_hat = moments.unbiased(mu, b1, step)
+        nu_hat = moments.unbiased(nu, b2, jnp.minimum(step, warmup_steps))
+        direction = moments.precondition(mu_hat, nu_hat, eps)
         direction = moments.decayed(direction, params, decay, caller)
         updates = moments.descend(direction, learning_rate, state.count, grads)
         return updates, OneBitAdamState(step, state.key, mu, nu, error)

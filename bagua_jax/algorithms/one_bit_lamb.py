@@ -204,13 +204,13 @@ def one_bit_lamb(
 
         def warm_up(mu):
             mean = primitives.exact_mean(updates, plan, axis_name=axis_name)
-            mean = primitives.vary_like(precision.wide(mean), mu)
+            mean = primitives.vary_like(moments.without_spikes(mean), mu)
             return optax.tree.update_moment(mean, mu, b1, 1)
 
         def compressed_step(carry):
             mu, frozen, error = carry
             old = _stale_variance.unless_dormant(mu, frozen) if revise_variance else mu
-            own = optax.tree.update_moment(precision.wide(updates), old, b1, 1)
+            own = optax.tree.update_moment(moments.without_spikes(updates), old, b1, 1)
             scale = jax.tree.map(lambda s: jnp.where(s[0] == 0, 1, s[0]), state.layers)
             mean, error = scatter_reduce(
                 jax.tree.map(lambda m, s: m / s, own, scale),
@@ -251,7 +251,7 @@ def one_bit_lamb(
             parameters, Adam's direction, and that direction with weight decay.
             """
             scale, ratio, factor = statistics.reshape(-1, 3).T
-            scale = jnp.where(warm, jnp.sqrt(m / elements), scale)
+            scale = jnp.where(warm, jnp.sqrt(_saturated(m) / elements), scale)
             x_norm, a_norm, d_norm = jnp.sqrt(x), jnp.sqrt(a), jnp.sqrt(d)
             zero = (x_norm == 0) | (d_norm == 0)
             divisor = jnp.where(d_norm == 0, 1, d_norm)
@@ -294,4 +294,10 @@ def _sum_squares(tree: Any) -> Any:
 
 def _max_rms_ratio(v: jax.Array, w: jax.Array, eps: float) -> jax.Array:
     """Return the largest (sqrt(v) + eps) / (sqrt(w) + eps); 0 for an empty leaf."""
-    return largest_magnitude((jnp.sqrt(v) + eps) / (jnp.sqrt(w) + eps), axis=None)
+    ratio = (jnp.sqrt(_saturated(v)) + eps) / (jnp.sqrt(w) + eps)
+    return largest_magnitude(ratio, axis=None)
+
+
+def _saturated(squares: jax.Array) -> jax.Array:
+    """Keep squares finite; an infinite one would make all later rates NaN."""
+    return jnp.where(jnp.isinf(squares), jnp.finfo(squares.dtype).max, squares)

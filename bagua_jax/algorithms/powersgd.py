@@ -183,6 +183,7 @@ def powersgd(
     caller = "powersgd"
     checks.require_at_least(caller, "rank", rank, 1, "1, 2 and 4 are common.")
     checks.require_options(caller, warmup_steps=warmup_steps)
+    checks.require_static(caller, "min_compression", min_compression)
     checks.require_within(caller, "min_compression", min_compression, 1)
 
     def is_compressed(leaf) -> bool:
@@ -263,7 +264,7 @@ def powersgd(
         compressed = {i for group in groups.values() for i in group}
 
         def exact_step(memories):
-            return mean_together(leaves, axis_name), *memories[1:]
+            return precision.wide(mean_together(leaves, axis_name)), *memories[1:]
 
         def low_rank_step(memories):
             _, bases, errors = memories
@@ -291,9 +292,11 @@ def powersgd(
                     means[i] = estimate[k].reshape(shape)
                     new_bases[i] = primitives.vary_like(units[g][k], bases[i])
                     new_errors[i] = (corrected[g][k] - estimate[k]).reshape(shape)
-            return [means[i] for i in range(len(leaves))], new_bases, new_errors
+            means = precision.wide([means[i] for i in range(len(leaves))])
+            return means, new_bases, new_errors
 
-        results = [jnp.zeros(x.shape, x.dtype) for x in leaves], bases, errors
+        zeros = [jnp.zeros(x.shape, precision.wide_dtype(x)) for x in leaves]
+        results = zeros, bases, errors
         if warmup_steps and groups:
             mean, bases, errors = branches.update_one_of(
                 (state.count >= warmup_steps).astype(jnp.int32),

@@ -156,7 +156,7 @@ def qadam(
         def warm_up(carry):
             mu, nu = carry
             mean = primitives.exact_mean(grads, plan, axis_name=axis_name)
-            mean = precision.wide(mean)
+            mean = moments.without_spikes(mean)
             mu = optax.tree.update_moment(mean, mu, b1, 1)
             return mu, optax.tree.update_moment(mean, nu, b2, 2)
 
@@ -178,7 +178,7 @@ def qadam(
         def compressed_step(carry):
             mu, nu, error = carry
             old = _stale_variance.unless_dormant(mu, nu) if revise_variance else mu
-            own = optax.tree.update_moment(precision.wide(grads), old, b1, 1)
+            own = optax.tree.update_moment(moments.without_spikes(grads), old, b1, 1)
             mean, error = exchange(own, error)
             mean = primitives.vary_like(mean, mu)
             if not revise_variance:

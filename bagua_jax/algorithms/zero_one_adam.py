@@ -254,7 +254,7 @@ def zero_one_adam(
         limit = _stale_variance.bound(b2, seen)
 
         mu = optax.tree.scale(restart_factor(state.count), state.mu)
-        mu = optax.tree.update_moment(precision.wide(updates), mu, b1, 1)
+        mu = optax.tree.update_moment(moments.without_spikes(updates), mu, b1, 1)
         moved = optax.tree.add(state.moved, optax.tree.scale(rate, mu))
         total = (state.rates + rate).astype(state.rates.dtype)
         anchor = state.anchor
@@ -313,7 +313,7 @@ def zero_one_adam(
 
         def update_variance(nu):
             mean = primitives.exact_mean(updates, plan, axis_name=axis_name)
-            return optax.tree.update_moment(precision.wide(mean), nu, b2, 2)
+            return optax.tree.update_moment(moments.without_spikes(mean), nu, b2, 2)
 
         due = _is_variance_update(state.count, var_update_scaler)
         due &= state.count < var_freeze_step

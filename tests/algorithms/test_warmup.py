@@ -1,8 +1,14 @@
-"""Local-step methods average exactly during the warm-up, then start as if new."""
+"""Steps keep their size when a warm-up ends, and local methods then start as if new."""
+
+import inspect
+import itertools
 
 import jax
+import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
+from table import ONE_EACH
 
 from bagua_jax import Workers, wire
 from bagua_jax import algorithms as alg
@@ -76,3 +82,86 @@ def test_warmup_bytes_are_counted_separately(name, devices):
 def test_a_negative_warmup_is_refused(name):
     with pytest.raises(ValueError, match=f"{name}: warmup_steps"):
         make(name, warmup_steps=-1)
+
+
+# --- laws of every algorithm with a warm-up ---
+
+LENGTHS = "warmup_steps", "var_freeze_step"
+LENGTH = 48  # whole rounds of every row
+WITH_WARMUP = {
+    row.algorithm: (row, name)
+    for row in ONE_EACH
+    for name in LENGTHS
+    if name in inspect.signature(row.case.factory).parameters
+}
+every_warmup = pytest.mark.parametrize("name", WITH_WARMUP)
+
+
+def chained(name, length=LENGTH):
+    """Return the algorithm with SGD, Adam's usual decays, and no outer optimizer."""
+    row, argument = WITH_WARMUP[name]
+    options = {argument: length}
+    if row.is_optimizer:
+        options |= {"learning_rate": 1e-3, "b1": 0.9, "b2": 0.999}
+    elif row.own_params:
+        plain = {"outer_learning_rate": 1.0, "outer_momentum": 0.0}
+        options |= plain if row.plain is None else row.plain
+    return row.chain("workers", optax.sgd(0.01), **options)
+
+
+def updates_of(tx, grads):
+    """Map the gradients [workers, steps, 16, 16] to the workers' mean updates."""
+
+    def train(grads):
+        def step(carry, grad):
+            update, state = tx.update(grad, carry[1], carry[0])
+            return (optax.apply_updates(carry[0], update), state), update
+
+        x = jnp.ones_like(grads[0])
+        return jax.lax.scan(step, (x, tx.init(x)), grads)[1]
+
+    return jax.vmap(train, axis_name="workers")(grads).mean(0)
+
+
+@pytest.mark.release_except("one_bit_adam-*", "diloco-12")
+@pytest.mark.parametrize("length", [LENGTH, 12])
+@every_warmup
+def test_steps_keep_their_size_when_the_warmup_ends(name, length):
+    grads = jnp.ones((N, length + 6, 16, 16))  # compressors make no error on these
+    updates = jax.jit(updates_of, static_argnums=0)(chained(name, length), grads)
+    sizes = updates.sum((1, 2))
+    # In its first round, eager_diloco still waits for the other workers' changes.
+    start = length + 3 * (name == "eager_diloco")
+    np.testing.assert_allclose(sizes[start:], sizes[length - 1], rtol=0.15)
+
+
+@pytest.mark.release_except("*-bfloat16")
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+@every_warmup
+def test_both_phases_take_16_bits(name, dtype):
+    grads = jax.ShapeDtypeStruct((N, 2, 16, 16), dtype)
+    assert jax.eval_shape(lambda g: updates_of(chained(name), g), grads).dtype == dtype
+
+
+def test_the_warmup_of_powersgd_is_the_exact_mean_in_16_bits():
+    grads = jnp.ones((2, 3, 16, 16), "bfloat16").at[1].set(3)
+    tx = alg.powersgd(axis_name="workers", warmup_steps=2)
+    np.testing.assert_array_equal(np.float32(updates_of(tx, grads)), 2)
+
+
+@pytest.mark.release_except("one_bit_lamb")
+@every_warmup
+def test_both_phases_survive_a_gradient_whose_square_overflows(name):
+    row, _ = WITH_WARMUP[name]
+    train = jax.jit(lambda grads: updates_of(chained(name), grads))
+    grads = np.random.default_rng(0).uniform(0.5, 1.5, (N, 2 * LENGTH, 16, 16))
+    usual = train(np.float32(grads))[-24:].sum(0)
+    steps = 1, LENGTH - 1, LENGTH + 4
+    spikes = 1.8e19, 5e19, 1e25, 1e30  # the square of the first is just finite
+    for step, spike, entries in itertools.product(steps, spikes, [(2, 3), (...,)]):
+        spiked = np.float32(grads)
+        spiked[1, step, *entries] = spike
+        updates = train(spiked)
+        assert np.isfinite(updates).all(), (step, spike, entries)
+        if row.is_optimizer and spike > 1e20:  # training goes on, as with Adam
+            np.testing.assert_allclose(updates[-24:].sum(0), usual, rtol=0.5)

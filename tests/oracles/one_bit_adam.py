@@ -35,7 +35,8 @@ def oracle(
     """Run Adam for `warmup_steps` steps, then freeze the variance v.
 
     After the warm-up, the momentum is compressed, with error feedback at workers and
-    owners, and divided by the square root of the frozen v. Where m exceeds `bound`
+    owners, and divided by the square root of the frozen v; both are corrected for
+    their start at zero. Where m exceeds `bound`
     times the root of v, v becomes m^2; the paper has no bound. `decay` times the
     parameters is added to the update, before the learning rate.
     """
@@ -51,7 +52,7 @@ def oracle(
             g = grads.mean(0)
             new["m"] = b1 * state["m"] + (1 - b1) * g
             new["v"] = b2 * state["v"] + (1 - b2) * g**2
-            m, v = new["m"] / (1 - b1**t), new["v"] / (1 - b2**t)
+            v = new["v"] / (1 - b2**t)
         else:
             dormant = (state["v"] == 0) & (bound < np.inf)
             local = b1 * state["m"] * ~dormant + (1 - b1) * grads
@@ -60,12 +61,12 @@ def oracle(
                     compress, local[:, b], state["d"][:, b], state["e"][:, b]
                 )
             new["m"], wakes = added_up(dormant, state["m"], new["m"], eps)
-            m = new["m"]
-            v = np.where(wakes, m**2 / 4, state["v"])
+            m = new["m"] / (1 - b1**t)
+            v = np.where(wakes, new["m"] ** 2 / 4, state["v"] / (1 - b2**warmup_steps))
             quotient = np.abs(m) / (np.sqrt(v) + eps)
-            limit = max(bound, 3 / np.sqrt(1 - b2**warmup_steps))
-            v = new["v"] = np.where((v > 0) & (quotient > limit), m**2, v)
-        direction = (v > 0) * m / (np.sqrt(v) + eps)
+            v = np.where((v > 0) & (quotient > bound), m**2, v)
+            new["v"] = v * (1 - b2**warmup_steps)
+        direction = (v > 0) * new["m"] / (1 - b1**t) / (np.sqrt(v) + eps)
         new["x"] = state["x"] - lr * direction - lr * decay * state["x"]
         return new
 

@@ -20,7 +20,7 @@ def corrected_gossip(
     state_class: Callable[..., Any],
     share: float,
     axis_name: AxisName,
-    topology: str | Topology,
+    graph: Callable[[], Topology],
     bucket_bytes: int,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Make the transform of gossip with a correction c, which is zero at first.
@@ -33,10 +33,9 @@ def corrected_gossip(
         state_class: has the fields ``count``, ``correction`` and ``stamp``.
         share: s; 1/2 for exact diffusion, and 1 for D2.
         axis_name: the workers' axis, or ``("node", "local")``.
-        topology: W, symmetric, doubly stochastic and the same on all steps.
+        graph: returns W, symmetric, doubly stochastic and the same on all steps.
         bucket_bytes: target bucket size in bytes.
     """
-    graph = weights.graph_of(topology, axis_name, caller)
 
     def init(params):
         correction = primitives.worker_local(precision.zeros(params), axis_name)

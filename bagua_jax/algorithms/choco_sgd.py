@@ -138,6 +138,7 @@ def choco_sgd(
         compressor,
         axis_name,
         topology,
+        why_static="the aggregate of public copies needs constant weights",
         memories=3,
         memories_of=lambda s: (s.public, s.aggregate, s.residual),
         bucket_bytes=bucket_bytes,

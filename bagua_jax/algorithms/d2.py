@@ -3,9 +3,11 @@
 from typing import NamedTuple
 
 import jax
+import numpy as np
 import optax
 
 from bagua_jax import buckets, resizing
+from bagua_jax.algorithms import weights
 from bagua_jax.algorithms._diffusion import corrected_gossip
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -82,4 +84,23 @@ def d2(
         >>> jax.vmap(step, axis_name="workers")(updates, params).ravel().tolist()
         [3.0, 3.0]
     """
-    return corrected_gossip("d2", D2State, 1, axis_name, topology, bucket_bytes)
+    graph = weights.graph_of(topology, axis_name, "d2", _require_stable_graph)
+    return corrected_gossip("d2", D2State, 1, axis_name, graph, bucket_bytes)
+
+
+def _require_stable_graph(topology: Topology, caller: str) -> None:
+    why = "the correction from the previous step needs a constant, symmetric W"
+    weights.static(why, symmetric=True)(topology, caller)
+    # Try Gershgorin's bound first, because eigenvalues are slow for large n.
+    (step,) = topology.steps
+    neighbour_weights = np.abs([send.weights for send in step.sends]).sum(0)
+    if (np.array(step.self_weights) - neighbour_weights).min() > -1 / 3 + 1e-9:
+        return
+    smallest = np.real(topology.eigenvalues()).min()
+    if smallest <= -1 / 3 + 1e-9:
+        raise ValueError(
+            f"{caller}: every eigenvalue of W must be above -1/3, or it diverges; the "
+            f"smallest of {topology.name!r} with n={topology.n} is {smallest:.6g}. Use "
+            "self weights > 1/3, such as topologies.ring(n, self_weight=0.5), or "
+            "exact_diffusion."
+        )

@@ -105,6 +105,7 @@ def deep_squeeze(
         compressor,
         axis_name,
         topology,
+        why_static="its analysis needs constant weights",
         memories=1,
         bucket_bytes=bucket_bytes,
         seed=seed,

@@ -161,6 +161,7 @@ def delayed_choco(
         compressor,
         axis_name,
         topology,
+        why_static="sums of delayed differences need constant weights",
         memories=2 + staleness,
         memories_of=lambda s: (s.public, s.disagreement, *s.in_flight),
         bucket_bytes=bucket_bytes,

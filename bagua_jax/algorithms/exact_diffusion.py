@@ -6,6 +6,7 @@ import jax
 import optax
 
 from bagua_jax import buckets, resizing
+from bagua_jax.algorithms import weights
 from bagua_jax.algorithms._diffusion import corrected_gossip
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -81,6 +82,10 @@ def exact_diffusion(
         >>> jax.vmap(step, axis_name="workers")(updates, params).ravel().tolist()
         [2.5, 3.5]
     """
+    caller = "exact_diffusion"
+    why = "the correction from the previous step needs a constant, symmetric W"
+    need = weights.static(why, symmetric=True)
+    graph = weights.graph_of(topology, axis_name, caller, need)
     return corrected_gossip(
-        "exact_diffusion", ExactDiffusionState, 0.5, axis_name, topology, bucket_bytes
+        caller, ExactDiffusionState, 0.5, axis_name, graph, bucket_bytes
     )

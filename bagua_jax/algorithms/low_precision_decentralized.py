@@ -112,7 +112,8 @@ def low_precision_decentralized(
         [3.0, 0.0, 0.0]
     """
     caller = "low_precision_decentralized"
-    graph = weights.graph_of(topology, axis_name, caller)
+    need = weights.static("replicas need constant, mutual neighbours", symmetric=True)
+    graph = weights.graph_of(topology, axis_name, caller, need)
     checks.require_options(caller, local_steps=local_steps)
     check_length = compatibility.require_compressor(
         caller, compressor, warns_by_length=True

@@ -102,9 +102,7 @@ def moniqua(
         [9.625, 9.875]
     """
     caller = "moniqua"
-    graph = weights.graph_of(
-        topology, axis_name, caller, weights.require_doubly_stochastic
-    )
+    graph = weights.graph_of(topology, axis_name, caller)
     if not callable(theta):
         checks.require_positive(caller, "theta", theta)
     checks.require_at_least(

@@ -90,7 +90,8 @@ def stochastic_gradient_push(
         [2.0, 2.0]
     """
     caller = "stochastic_gradient_push"
-    graph = weights.graph_of(topology, axis_name, caller)
+    need = weights.require_column_stochastic
+    graph = weights.graph_of(topology, axis_name, caller, need)
 
     def init(params):
         mass = jnp.ones([], precision.wide_dtype(params))

@@ -17,7 +17,6 @@ from bagua_jax.theory import _by_name, _late_targets, mixing, modes, moments
 from bagua_jax.theory.compression import EXACT, Message, message, payload_bytes
 from bagua_jax.theory.problems import Quadratic
 from bagua_jax.topologies import Topology
-from bagua_jax.topologies.needs import NEEDS
 
 # The other closed forms assume that all workers start with one model.
 _FROM_ANY_START = frozenset(
@@ -151,13 +150,18 @@ def _make_model(setting: _Setting, options: dict[str, Any]) -> _Model:
     _require(options.pop("bucket_bytes", math.inf) >= 4 * setting.d)
     make = COVERED[setting.name]
     try:
-        inspect.signature(make).bind(setting, **options)
+        bound = inspect.signature(make).bind(setting, **options)
     except TypeError:  # an option, or the default of one, that the model lacks
         raise NoClosedFormError from None
     if setting.name == "delayed_gradients":  # staleness may be a number or a trace
         arguments.read_delays(options.get("staleness", 1))
     else:
         arguments.require_options(setting.name, **options)
+    bound.apply_defaults()
+    if topology := bound.arguments.get("topology"):
+        options["topology"] = topologies.resolve(topology, setting.n, setting.name)
+        with warnings.catch_warnings(action="ignore"):  # as in `_message_model`
+            _by_name.with_sgd(setting.name, options, 1.0)  # it refuses a wrong graph
     return make(setting, **options)
 
 
@@ -225,8 +229,6 @@ def _resolve_graph(
     setting: _Setting, topology: str | Topology, sent: Message = EXACT
 ) -> tuple[Topology, mixing.Spectrum]:
     graph = topologies.resolve(topology, setting.n, setting.name)
-    if require := NEEDS.get(setting.name):
-        require(graph, setting.name)
     _require(graph.period == 1 and graph.doubly_stochastic)
     spectrum = mixing.spectrum(graph)
     _require(spectrum.even or not sent.variance)  # else compression errors mix modes

@@ -17,17 +17,15 @@ from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.error_feedback import Memory
 from bagua_jax.primitives import AxisName, _mixing, _owned
 from bagua_jax.primitives._narrow_gossip import mix_narrow
-from bagua_jax.topologies import MixingStep, Topology, needs
-from bagua_jax.topologies.needs import (
-    static,
-)
+from bagua_jax.topologies import MixingStep, Topology
+from bagua_jax.topologies.needs import require_doubly_stochastic, static
 
 
 def graph_of(
     topology: str | Topology,
     axis_name: AxisName,
     caller: str,
-    require: Callable[[Topology, str], None] | None = None,
+    require: Callable[[Topology, str], None] = require_doubly_stochastic,
 ) -> Callable[[], Topology]:
     """Check a topology at construction; build it when the number of workers is known.
 
@@ -35,8 +33,9 @@ def graph_of(
         topology: a name, or a ``Topology``.
         axis_name: the workers' axis, or ``("node", "local")``.
         caller: the algorithm, named in errors.
-        require: raises for a topology that the algorithm cannot use. ``None`` uses the
-            rule for ``caller`` in ``bagua_jax.topologies.needs``.
+        require: raises for a topology that the algorithm cannot use. By default rows
+            and columns of W must sum to 1. Push-sum needs only
+            :func:`require_column_stochastic`, and sums of messages need :func:`static`.
 
     Returns:
         A function to call in ``update``. It returns the topology for the axis's size.
@@ -46,7 +45,6 @@ def graph_of(
             it if the topology is made for another number of workers, or cannot be built
             for this number.
     """
-    require = require or needs.NEEDS.get(caller, lambda topology, caller: None)
     topologies.require_known(topology, caller)
     if isinstance(topology, Topology):
         require(topology, caller)
@@ -171,7 +169,7 @@ def compressed_gossip(
     axis_name: AxisName,
     topology: str | Topology,
     *,
-    why_static: str = "",
+    why_static: str = "its memories need constant weights",
     memories: int,
     memories_of: Callable[[Any], Sequence[Any]] = lambda state: state[2:],
     bucket_bytes: int,
@@ -189,16 +187,14 @@ def compressed_gossip(
         compressor: C.
         axis_name: the workers' axis, or ``("node", "local")``.
         topology: defines the mixing matrix W, which must not change between steps.
-        why_static: a clause that explains why W must not change; for algorithms without
-            a rule in ``bagua_jax.topologies.needs``.
+        why_static: a clause that explains why W must not change.
         memories: number of trees like params in the state. They start from zero.
         memories_of: state -> memories.
         bucket_bytes: target bucket size in bytes.
         seed: random seed of the compressor.
         memory: its ``owners`` lets a device store only its shard of the memories.
     """
-    require = static(why_static) if why_static else None
-    resolve = graph_of(topology, axis_name, caller, require)
+    resolve = graph_of(topology, axis_name, caller, static(why_static))
     check_length = compatibility.require_compressor(caller, compressor)
     storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 

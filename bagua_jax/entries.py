@@ -8,6 +8,7 @@ import optax
 
 from bagua_jax import _docstrings, _guard, traffic
 from bagua_jax._internal import arguments, in_optax
+from bagua_jax._internal.in_optax import own_momentum as _own_momentum
 from bagua_jax.traffic import Sends
 
 __all__ = [
@@ -241,6 +242,7 @@ def algorithm(
     schedule_lengths: Callable[[_Options, int], Mapping[str, int]] | None = None,
     scaled_by_rate: tuple[str, ...] = (),
     check: Callable[[_Options, _Options], None] | None = None,
+    own_momentum: str | None = None,
     overlaps: bool = False,
     wait: Mapping[str, int] | None = None,
     _corrects: Callable[..., optax.Updates] | None = None,
@@ -274,6 +276,9 @@ def algorithm(
             rate. ``resume_from`` converts them if the rate changes.
         check: takes all arguments, and the optimizer's as a config writes them. It
             warns, or raises ``ValueError``, if the two do not fit.
+        own_momentum: the argument that holds a momentum which replaces the optimizer's.
+            One of the two must be 0. If no chain shows the optimizer, the caller must
+            pass this argument.
         overlaps: whether later steps run during a ``late`` exchange with
             ``background=True``. Only predicted times depend on it.
         wait: the default of ``wait`` in a config with ``step_seconds``, such as
@@ -316,9 +321,15 @@ def algorithm(
         found = late(options) if late else _by_staleness(options, round_steps)
         return found if found and found.steps else None
 
+    def check_config(options: _Options, optimizer: _Options) -> None:
+        if check:
+            check(options, optimizer)
+        if own_momentum:
+            _own_momentum.check_config(own_momentum, options, optimizer)
+
     def register(factory: Factory) -> Factory:
         guard = _guard.for_placement
-        fitted = in_optax.fitted(factory, placement, takes_updates, guard)
+        fitted = in_optax.fitted(factory, placement, takes_updates, own_momentum, guard)
         factory = cast(Factory, fitted)
         entry = Entry(factory, placement, family, late=late_or_none, by_leaf=by_leaf)
         declared = _Declared(
@@ -327,7 +338,7 @@ def algorithm(
             takes=takes,
             schedule_lengths=schedule_lengths,
             scaled_by_rate=scaled_by_rate,
-            check=check,
+            check=check_config if own_momentum else check,
             overlaps=overlaps,
             wait=wait,
             _corrects=_corrects,

@@ -9,7 +9,7 @@ import inspect
 import math
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 
@@ -48,6 +48,8 @@ def require_integer(
     if isinstance(value, UnequalSteps) and low <= 1 and math.isinf(high):
         return
     require_static(caller, name, value)
+    if _is_jax_array(value):  # as inject_hyperparams passes it to an init without jit
+        _refuse_array(caller, name)
     is_integer = isinstance(value, int) and not isinstance(value, bool)
     if not is_integer or not low <= value <= high:
         bounds = f">= {low}" if math.isinf(high) else f"in [{low}, {high}]"
@@ -64,11 +66,21 @@ def require_static(caller: str, name: str, value: Any) -> None:
             f"schedule. {_PHASES}"
         )
     if _is_traced(value):
-        raise ValueError(
-            f"{caller}: {name} must be known when the program is built, but it is "
-            f"traced. With optax.inject_hyperparams, put {name!r} into static_args, "
-            "and every other argument that you do not change during the run."
-        )
+        _refuse_array(caller, name)
+
+
+def _refuse_array(caller: str, name: str) -> NoReturn:
+    raise ValueError(
+        f"{caller}: {name} must be known when the program is built, but it is a JAX "
+        "array. Pass a Python number. With optax.inject_hyperparams, put "
+        f"{name!r} into static_args, and every other argument that you do not change "
+        "during the run."
+    )
+
+
+def _is_jax_array(value: Any) -> bool:
+    jax = sys.modules.get("jax")
+    return jax is not None and isinstance(value, jax.Array)
 
 
 def _is_traced(value: Any) -> bool:

@@ -113,6 +113,7 @@ def cocktail_sgd(
         [6.0, 6.0]
     """
     caller = "cocktail_sgd"
+    checks.require_static(caller, "ratio", ratio)
     checks.require_share(caller, "ratio", ratio, "1 compresses all elements.")
     checks.require_options(caller, staleness=staleness)
     if staleness > 1:

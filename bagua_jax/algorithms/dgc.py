@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import buckets, primitives
-from bagua_jax._internal import checks, own_momentum, precision
+from bagua_jax._internal import checks, precision
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import gradients
 from bagua_jax.compressors import topk
@@ -34,7 +34,7 @@ class DGCState(NamedTuple):
         )
 
 
-@algorithm("gradient", check=own_momentum.check)
+@algorithm("gradient", own_momentum="momentum")
 def dgc(
     *,
     axis_name: AxisName,
@@ -64,7 +64,8 @@ def dgc(
     Args:
         ratio: k divided by the number of elements of a bucket, in (0, 1]; at least one
             element is sent. Static.
-        momentum: m, in [0, 1).
+        momentum: m, in [0, 1). Outside of a chain with the optimizer, pass it: 0 if
+            that optimizer has a momentum.
         clip: largest norm of the whole gradient, > 0. Every worker clips its own
             gradient at clip/sqrt(n) before accumulating it. ``None`` for no clipping.
         bucket_bytes: target bucket size in bytes; static. With 1, the largest entries
@@ -95,7 +96,7 @@ def dgc(
         Distributed Training`, 2018 (arXiv 1712.01887).
 
     Example:
-        >>> tx = dgc(axis_name="workers", ratio=0.5)
+        >>> tx = dgc(axis_name="workers", ratio=0.5, momentum=0.9)
         >>> grads = jnp.array([[1.0, 2.0], [3.0, 1.0]])
         >>> step = lambda g: tx.update(g, tx.init(g))[0]
         >>> jax.vmap(step, axis_name="workers")(grads)[0].tolist()
@@ -103,6 +104,7 @@ def dgc(
     """
     caller = "dgc"
     checks.require_options(caller, momentum=momentum)
+    checks.require_static(caller, "ratio", ratio)
     checks.require_share(caller, "ratio", ratio, "0.001 sends 1 element in 1000.")
     if clip is not None:
         checks.require_positive(caller, "clip", clip)
@@ -124,7 +126,6 @@ def dgc(
         return jax.tree.map(lambda g: (g * scale).astype(g.dtype), grads)
 
     def step(grads, state, params, plan):
-        own_momentum.check_chain(caller, momentum, grads)
         warn_of_zeros(caller, axis_name, *state)
 
         def exchange(g, velocity, error):

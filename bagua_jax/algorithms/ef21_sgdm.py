@@ -6,7 +6,7 @@ import jax
 import optax
 
 from bagua_jax import buckets, primitives, resizing
-from bagua_jax._internal import checks, own_momentum, precision
+from bagua_jax._internal import checks, precision
 from bagua_jax.algorithms import gradients
 from bagua_jax.algorithms.diana import TrackerState, difference_coding
 from bagua_jax.compressors import Compressor, compatibility
@@ -43,7 +43,7 @@ def _joined(trackers: Any, momentum: optax.Updates) -> EF21MomentumState:
     return EF21MomentumState(**trackers._asdict(), momentum=momentum)
 
 
-@algorithm("gradient", check=own_momentum.check)
+@algorithm("gradient", own_momentum="momentum")
 def ef21_sgdm(
     compressor: Compressor,
     *,
@@ -71,7 +71,8 @@ def ef21_sgdm(
     Args:
         compressor: C, a stateless contraction; ``topk`` in the paper.
         momentum: beta, in [0, 1); 0 is ``ef21``. Choose it closer to 1 for a smaller
-            learning rate: the paper's :math:`1 - \beta` shrinks with it.
+            learning rate: the paper's :math:`1 - \beta` shrinks with it. Outside of a
+            chain with the optimizer, pass it: 0 if that optimizer has a momentum.
 
     Communication:
         For each bucket one all-gather of the payload, or one all-reduce if payloads may
@@ -131,7 +132,6 @@ def ef21_sgdm(
         return _joined(ef21.init(precision.zeros(params)), zeros)
 
     def step(grads, state, params, plan):
-        own_momentum.check_chain(caller, momentum, grads)
         grads = precision.wide(grads)
         velocity = optax.tree.update_moment(grads, state.momentum, momentum, 1)
         estimate, sent = ef21.update(velocity, state._trackers())

@@ -120,6 +120,7 @@ def marina(
     caller = "marina"
     compatibility.require_compressor(caller, compressor, compatibility.LEARNED)
     why = "Without dense steps, errors in the gradient estimate are never corrected."
+    checks.require_static(caller, "probability", probability)
     checks.require_share(caller, "probability", probability, why)
     checks.require_options(caller, bucket_bytes=bucket_bytes)
 

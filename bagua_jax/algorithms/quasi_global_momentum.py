@@ -10,7 +10,6 @@ import optax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import (
     checks,
-    own_momentum,
     precision,
     restarts,
     running_statistics,
@@ -39,10 +38,15 @@ def _check_optimizer(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -
             f"{optimizer['learning_rate']!r}. The method assumes one rate: leave its "
             "learning_rate out, and it takes the optimizer's."
         )
-    own_momentum.check(options, optimizer)
 
 
-@algorithm("weight", "gossip", takes=("learning_rate",), check=_check_optimizer)
+@algorithm(
+    "weight",
+    "gossip",
+    takes=("learning_rate",),
+    check=_check_optimizer,
+    own_momentum="momentum",
+)
 def quasi_global_momentum(
     learning_rate: optax.ScalarOrSchedule,
     *,
@@ -76,7 +80,8 @@ def quasi_global_momentum(
             config it is the optimizer's by default.
         topology: W, doubly stochastic; a name or a ``Topology``. It may change with
             time.
-        momentum: beta in [0, 1), the weight of m in a step.
+        momentum: beta in [0, 1), the weight of m in a step. Outside of a chain with the
+            optimizer, pass it: 0 if that optimizer has a momentum.
         smoothing: mu in [0, 1), the decay of m; the paper uses beta.
 
     Communication:
@@ -126,9 +131,7 @@ def quasi_global_momentum(
         [3.0, 3.0]
     """
     caller = "quasi_global_momentum"
-    graph = weights.graph_of(
-        topology, axis_name, caller, weights.require_doubly_stochastic
-    )
+    graph = weights.graph_of(topology, axis_name, caller)
     if not callable(learning_rate):
         checks.require_positive(caller, "learning_rate", learning_rate)
     checks.require_options(caller, momentum=momentum, smoothing=smoothing)
@@ -141,7 +144,6 @@ def quasi_global_momentum(
         )
 
     def step(updates, state, params, plan):
-        own_momentum.check_chain(caller, momentum, updates)
         rate = rates.at(learning_rate, state.count)
         decay = jnp.maximum(momentum, smoothing)
         factor = restarts.momentum_factor(learning_rate, state.count, decay)

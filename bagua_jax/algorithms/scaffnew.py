@@ -99,6 +99,7 @@ def scaffnew(
     caller = "scaffnew"
     checks.require_options(caller, local_steps=local_steps)
     why = "At 0 the workers would never average."
+    checks.require_static(caller, "probability", probability)
     checks.require_share(caller, "probability", probability, why)
     period = local_steps / probability  # mean steps from one average to the next
 

@@ -137,6 +137,7 @@ def slowmo(
         outer_learning_rate=outer_learning_rate,
         proximal=proximal,
     )
+    checks.require_static(caller, "proximal", proximal)
     if not callable(learning_rate):
         checks.require_positive(caller, "learning_rate", learning_rate)
 

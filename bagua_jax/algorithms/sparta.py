@@ -87,6 +87,7 @@ def sparta(
         ([2.0, 2.0, 2.0, 2.0], 2)
     """
     caller = "sparta"
+    checks.require_static(caller, "ratio", ratio)
     checks.require_share(caller, "ratio", ratio, "1 averages everything.")
     checks.require_options(caller, staleness=staleness)
 

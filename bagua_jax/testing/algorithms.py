@@ -226,7 +226,7 @@ def stacked(n: int, case: Case, tree: Any) -> Any:
 
 def extra_arguments_are_ignored(case: Case, n: int) -> None:
     """Update accepts unknown keywords, which other transforms of the chain may need."""
-    tx = case.make()
+    tx = unchecked(case.make())
 
     def step(x):
         return _update(tx, jnp.copy, tx.init(x), x, value=1.0, nonsense=object())[0]

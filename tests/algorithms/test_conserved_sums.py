@@ -101,7 +101,8 @@ def test_gradient_tracking_rests_although_the_workers_gradients_are_large(topolo
 @pytest.mark.parametrize("name", ["diana", "ef21", "ef21_sgdm"])
 def test_a_mean_tracker_drifts_no_more_than_its_docstring_says(name):
     codec = compressors.randk(0.25) if name == "diana" else compressors.topk(0.25)
-    tx = alg.REGISTRY[name].factory(codec, axis_name="w")
+    options = {"momentum": 0.9} if name == "ef21_sgdm" else {}
+    tx = alg.REGISTRY[name].factory(codec, axis_name="w", **options)
     rng = np.random.default_rng(1)
     grads = rng.normal(size=(6, 1, 32)) + 0.1 * rng.normal(size=(6, 997, 32))
 

@@ -565,7 +565,7 @@ BETWEEN_NODES = {
     ),
     "relay_sgd": lambda axis: alg.relay_sgd(axis_name=axis, topology="path"),
     "quasi_global_momentum": lambda axis: alg.quasi_global_momentum(
-        axis_name=axis, learning_rate=0.1
+        axis_name=axis, learning_rate=0.1, momentum=0.9
     ),
     "overlapped_push": lambda axis: alg.overlapped_push(axis_name=axis, staleness=2),
     "hierarchical_averaging": lambda axis: alg.hierarchical_averaging(

@@ -12,7 +12,7 @@ LARGE = 2.0**83  # about 1e25; scaling by a power of two is exact
 
 LINEAR = {  # the updates of these algorithms scale with the gradients
     "powersgd": lambda: alg.powersgd(rank=2, axis_name="workers"),
-    "dgc": lambda: alg.dgc(ratio=0.1, axis_name="workers"),
+    "dgc": lambda: alg.dgc(ratio=0.1, momentum=0.9, axis_name="workers"),
     "sparse_loco": lambda: alg.sparse_loco(local_steps=1, axis_name="workers"),
 }
 

@@ -148,7 +148,7 @@ def both_kinds(tx, **kwargs):
     ("tx", "cure"),
     [
         (alg.adasum(axis_name=AXIS, scope="whole"), "Use scope='leaf'"),
-        (alg.dgc(axis_name=AXIS, clip=1.0), "Leave clip out"),
+        (alg.dgc(axis_name=AXIS, clip=1.0, momentum=0), "Leave clip out"),
     ],
     ids=["adasum", "dgc"],
 )

@@ -139,7 +139,7 @@ def test_a_state_is_guarded_once_and_only_if_it_holds_memory(devices, monkeypatc
     kept = _guard.kept
     monkeypatch.setattr(_guard, "kept", marked)
     workers, x = Workers.devices(N), jnp.ones((N, 64))
-    feedback = algorithms.ef21_sgdm(compressors.topk(0.1), axis_name=AXIS)
+    feedback = algorithms.ef21_sgdm(compressors.topk(0.1), axis_name=AXIS, momentum=0.9)
 
     def direct(tx):
         def step(g):

@@ -1,15 +1,18 @@
 """Bad input gets an error that names the function, the rule, the value and the fix."""
 
 import inspect
+import re
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 import pytest
 from table import ONE_EACH, ids
 
 from bagua_jax import Workers, accumulate, compressors, topologies
 from bagua_jax import algorithms as alg
+from bagua_jax.algorithms import weights
 
 pytestmark = [pytest.mark.quick, pytest.mark.fast]
 
@@ -405,22 +408,74 @@ def test_more_workers_than_devices_are_refused():
         Workers.devices(9)
 
 
-@pytest.mark.parametrize("factory", [alg.powersgd, alg.dgc, alg.delayed_gradients])
-def test_hyperparameters_are_injected_with_the_static_args_that_errors_name(factory):
-    """The error names an argument that must be static, and its cure works."""
-    x = jnp.ones((4, 8))
+@pytest.mark.release_except("qadam*", "powersgd*", "cocktail_sgd*")
+@pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
+def test_hyperparameters_are_injected_with_the_static_args_that_errors_name(row):
+    """Each error names an argument that must be static, until the algorithm runs."""
+    factory = alg.REGISTRY[row.algorithm].factory
+    x = jnp.ones((8, 5))
+    static = []
 
-    def trace(**options):
-        def step(x):
-            tx = optax.inject_hyperparams(factory, **options)(axis_name="workers")
-            return tx.update(x, tx.init(x), x)[0]
+    def trace():
+        tx = optax.inject_hyperparams(factory, static)(axis_name=AXIS, **row.options)
+        update = jax.vmap(tx.update, (0, None, 0), axis_name=AXIS)
+        return jax.eval_shape(update, x, tx.init(x[0]), x)[0]
 
-        return jax.eval_shape(jax.vmap(step, axis_name="workers"), x)
+    while True:
+        try:
+            assert trace().shape == x.shape
+            return
+        except ValueError as error:
+            (name,) = re.findall(r"put '(\w+)' into static_args", str(error))
+            assert name not in static
+            static.append(name)
 
-    with pytest.raises(ValueError, match="known when the program is built") as refused:
-        trace()
-    static = set(inspect.signature(factory).parameters) - {"learning_rate"}
-    assert any(
-        f"put {name!r} into static_args" in str(refused.value) for name in static
-    )
-    assert trace(static_args=static).shape
+
+def _takes_a_graph(row):
+    return "topology" in inspect.signature(row.case.factory).parameters
+
+
+GOSSIP = [*filter(_takes_a_graph, ONE_EACH)]
+
+
+@pytest.mark.parametrize("sums", ["row", "column"])
+@pytest.mark.parametrize("row", GOSSIP, ids=[row.algorithm for row in GOSSIP])
+def test_a_one_sided_matrix_is_refused_unless_the_algorithm_keeps_the_mean(row, sums):
+    links = np.eye(5) + np.roll(np.eye(5), 1, 0)
+    links[2, 0] = links[3, 0] = 1
+    w = links / links.sum(int(sums == "row"), keepdims=True)
+    graph = topologies.from_matrix(w, stochastic=sums)
+    if sums == "column" and row.algorithm.endswith("_push"):
+        row.make(AXIS, topology=graph)  # test_conserved_sums.py checks their mean
+        return
+    with pytest.raises(ValueError, match=f"{row.algorithm}: .*'from_matrix'"):
+        row.make(AXIS, topology=graph)
+
+
+def test_a_users_gossip_needs_a_doubly_stochastic_matrix_by_default():
+    with pytest.raises(ValueError, match="mine: rows and columns of W must sum to 1"):
+        weights.graph_of(ONE_WAY, AXIS, "mine")
+
+
+OWN_MOMENTUM = {
+    "dgc": {"ratio": 0.5},
+    "ef21_sgdm": {"compressor": compressors.topk(0.5)},
+    "quasi_global_momentum": {"learning_rate": 0.1},
+}
+
+
+@pytest.mark.parametrize("name", OWN_MOMENTUM)
+def test_a_momentum_must_be_stated_unless_a_chain_shows_the_optimizer(name):
+    def trace(wrap=lambda tx: tx, **options):
+        tx = wrap(make(name, OWN_MOMENTUM[name] | options))
+        step = jax.vmap(lambda x: tx.update(x, tx.init(x), x)[0], axis_name=AXIS)
+        return jax.eval_shape(step, jnp.ones((4, 8)))
+
+    def with_sgd(tx):
+        parts = [tx, optax.sgd(0.1)]
+        return optax.chain(*(parts[::-1] if name.startswith("quasi") else parts))
+
+    for wrap in lambda tx: tx, lambda tx: optax.chain(optax.clip(1.0), tx):
+        with pytest.raises(ValueError, match=f"{name}: its default momentum=0.9 can"):
+            trace(wrap)
+        assert trace(wrap, momentum=0) == trace(wrap, momentum=0.9) == trace(with_sgd)

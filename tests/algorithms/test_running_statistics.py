@@ -32,7 +32,9 @@ EXACT = {
     "slowmo": of("slowmo", 0.1),
     "noloco": of("noloco"),
     "scaffold": of("scaffold", outer_learning_rate=1.5),
-    "quasi_global": lambda: algorithms.quasi_global_momentum(0.1, axis_name="data"),
+    "quasi_global": lambda: algorithms.quasi_global_momentum(
+        0.1, axis_name="data", momentum=0.9
+    ),
 }
 TOPK = compressors.topk(0.1)
 COMPRESSED = {

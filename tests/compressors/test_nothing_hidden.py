@@ -450,7 +450,7 @@ def test_an_entry_with_zero_variance_does_not_hide_a_nan():
 
 
 def test_dgc_clipping_by_a_norm_that_overflows_gives_non_finite_updates():
-    tx = bagua_jax.algorithms.dgc(axis_name="workers", ratio=1.0, clip=1.0)
+    tx = bagua_jax.algorithms.dgc(axis_name="workers", ratio=1.0, clip=1.0, momentum=0)
     grads = jnp.full((2, 4096), 1e30)
     run = jax.jit(jax.vmap(lambda g: tx.update(g, tx.init(g))[0], axis_name="workers"))
     assert not np.isfinite(run(grads)).any()

@@ -361,7 +361,7 @@ def test_the_warning_states_the_counted_bytes_of_both_plans(dtype, most):
     ("name", "options", "cure"),
     [
         ("ef21", {"compressor": C.topk(0.01)}, "scatter_reduce"),
-        ("dgc", {"ratio": 0.01}, "scatter_reduce"),
+        ("dgc", {"ratio": 0.01, "momentum": 0.9}, "scatter_reduce"),
         ("demo", {"learning_rate": 0.1}, "smaller topk"),
         (MEAN, {"compressor": C.topk(0.9)}, "Compress more"),
     ],

@@ -75,7 +75,7 @@ for name, tx, numbers in (
     ("topk", alg.compressed_mean(C.topk(), **gathered), (8, 32, 128)),
     ("sign", alg.compressed_mean(C.sign(), **gathered), (8, 128)),
     ("median", alg.compressed_mean(C.topk(), aggregator=median, **given), (8, 128)),
-    ("dgc", alg.dgc(**given), (8, 128)),
+    ("dgc", alg.dgc(momentum=0.9, **given), (8, 128)),
     ("diana", alg.diana(C.qsgd(7, bucket=512), **given), (8, 128)),
     ("sparse_loco", alg.sparse_loco(local_steps=1, **given), (8, 128)),
 ):

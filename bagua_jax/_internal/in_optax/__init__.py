@@ -16,7 +16,8 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax._internal import mesh_axes, plain_means, traits
-from bagua_jax._internal.in_optax import place, templates
+from bagua_jax._internal.in_optax import own_momentum, place, templates
+from bagua_jax._internal.in_optax.own_momentum import Momentum
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.patches import flax_keys
@@ -31,6 +32,7 @@ def fitted(
     factory: Callable[..., Any],
     placement: str,
     takes_updates: bool,
+    momentum_argument: str | None,
     guard: Callable[..., Any],
 ) -> Callable[..., Any]:
     """Wrap the factory of an algorithm, whose transforms then check their place.
@@ -49,10 +51,13 @@ def fitted(
         algorithm = place.Algorithm(
             factory.__name__, placement, axis_name, takes_updates, is_exact
         )
+        momentum = None
+        if momentum_argument:
+            momentum = Momentum.of_call(factory, momentum_argument, args, kwargs)
         update = guard(tx.update, placement, axis_name)
         new = tx._replace(
             init=functools.partial(_fitted_init, tx.init, algorithm),
-            update=functools.partial(_fitted_update, update, algorithm),
+            update=functools.partial(_fitted_update, update, algorithm, momentum),
         )
         functools.update_wrapper(new.init, tx.init)
         functools.update_wrapper(new.update, tx.update)  # also copies its marks
@@ -81,7 +86,14 @@ def _fitted_init(init: Any, algorithm: place.Algorithm, /, *args, **kwargs) -> A
     return state
 
 
-def _fitted_update(update: Any, algorithm: place.Algorithm, /, *args, **kwargs) -> Any:
+def _fitted_update(
+    update: Any,
+    algorithm: place.Algorithm,
+    momentum: Momentum | None,
+    /,
+    *args,
+    **kwargs,
+) -> Any:
     flax_keys.register()
     given = [*args, *(kwargs[k] for k in ("updates", "state") if k in kwargs)]
     if len(given) >= 2:
@@ -90,6 +102,8 @@ def _fitted_update(update: Any, algorithm: place.Algorithm, /, *args, **kwargs) 
         if all(getattr(x, "size", 1) == 0 for x in jax.tree.leaves(updates)):
             return _nothing(updates, algorithm), state
         place.check(algorithm, updates)
+        if momentum:
+            own_momentum.check_chain(algorithm.name, momentum, updates)
     with jax.named_scope(_SCOPE + algorithm.name):
         return mesh_axes.on_any_mesh(update)(*args, **kwargs)
 

@@ -196,7 +196,10 @@ ALGORITHMS = {  # and whether they spoil an average
     "slowmo": (algorithms.slowmo(0.1, **WHERE), True),
     "streaming": (algorithms.streaming_diloco(**WHERE, fragments=2), True),
     "scaffold": (algorithms.scaffold(**WHERE, outer_learning_rate=1.5), True),
-    "momentum": (algorithms.quasi_global_momentum(0.1, axis_name="data"), True),
+    "momentum": (
+        algorithms.quasi_global_momentum(0.1, axis_name="data", momentum=0.9),
+        True,
+    ),
 }
 
 

@@ -149,6 +149,7 @@ WRONG = {
     "sam, gossip": (chain(optax.clip(1.0), sam(SGD), GOSSIP), UNDOES),
     "mechanize, local_sgd": (chain(contrib.mechanize(ADAM), LOCAL), UNDOES),
     "acco, decay": (chain(ACCO, DECAY), LATER),
+    "acco, local_sgd": (chain(ACCO, LOCAL), LATER),
     "acco, schedule": (chain(ACCO, optax.scale_by_schedule(WARMUP)), LATER),
     "zero_one_adam, decay": (chain(ZERO_ONE, optax.masked(DECAY, MATRIX)), LATER),
 }

@@ -1,28 +1,29 @@
-"""Find out what transforms do to an update, by tracing them; nothing is computed.
+"""Find out what transforms do to an update, by running them on test values.
 
-This works for any pure transform, also a user's own. A transform that cannot be
-traced a second time counts as harmless.
+Each question is a law about their results, so it does not matter how they are written.
+This works for any pure transform, also a user's own. A transform that cannot be traced
+a second time counts as harmless.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.core import Tracer
 from jax.extend.core import Literal
 
-from bagua_jax._internal import jaxprs
-from bagua_jax._internal.in_optax import purity
-from bagua_jax._internal.jaxprs import forms, kinds
+from bagua_jax._internal.in_optax import probing, purity
+from bagua_jax._internal.in_optax.probing import SIZES, Run
+from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.jaxprs.rewriting import only_outputs
+from bagua_jax._internal.patches.optax_frames import Part
 
-# Operations that make an update larger or smaller, and those that lose its sign.
-_EVEN = {"abs", "square", "sqrt", "rsqrt", "integer_pow", "pow", "exp"}
-_SCALING = {"mul", "div", "neg", "max", "min", "clamp", "sign", "tanh", "dot_general"}
-_SCALING |= _EVEN
+_ONCE = Run((1, 0, 0))
+_ALWAYS = Run((1, 1, 1))
+_ROUNDING = 1e-6  # relative
+_CANCELLATION = 1e-13 * np.maximum(abs(SIZES), 1)  # absolute, as in (p + u) - p
+_SMALL_DECAY = 1e-3  # per step
 
 
 class Stretch(NamedTuple):
@@ -33,7 +34,7 @@ class Stretch(NamedTuple):
         leaves: paths of the leaves in question; other leaves are ignored.
     """
 
-    parts: Sequence[tuple[Callable[..., Any], Any]]
+    parts: Sequence[Part]
     updates: Any
     params: Any
     extra_args: Mapping[str, Any]
@@ -41,12 +42,17 @@ class Stretch(NamedTuple):
 
 
 def descends(stretch: Stretch) -> bool:
-    """Return whether the transforms reverse the sign, as every optimizer does."""
-    inputs = _Sign(True, False), _Sign(False, False), _Sign(False, False)
-    results, _ = _follow(
-        stretch, inputs, _join_signs, lambda _: _sign_rule, lambda x: not x.has_update
-    )
-    return any(x.has_update and x.is_negative for x in results) or _has_sam(stretch)
+    """Return whether the transforms reverse the sign, as every optimizer does.
+
+    The earliest case with a result decides, because a schedule may be negative after
+    its end. Two steps are added, because ``optax.rprop`` acts one step late.
+    """
+    (results,) = _results(stretch, _ALWAYS)
+    for leaf in _odd(results)[:2].sum(0):
+        first = next((case for case in leaf if case.any()), None)
+        if first is not None and (first <= 0).all():
+            return True
+    return _has_sam(stretch)
 
 
 def _has_sam(stretch: Stretch) -> bool:
@@ -62,96 +68,65 @@ def _has_sam(stretch: Stretch) -> bool:
 
 def only_negates(stretch: Stretch) -> bool:
     """Return whether the transforms multiply by -1 and do nothing else."""
-    traced = trace(stretch)
-    equations = traced[0].jaxpr.eqns if traced else []
-    equations = [eqn for eqn in equations if not kinds.is_identity(eqn)]
-    return bool(equations) and all(
-        eqn.primitive.name == "neg" or _factor(eqn) == -1 for eqn in equations
-    )
+    (results,) = _results(stretch, _ALWAYS._replace(start=1))
+    return bool(results.size and (results == -SIZES).all())
 
 
 def distorts(stretch: Stretch) -> bool:
     """Return whether the transforms rescale a move of the model, or repeat it later.
 
-    Transforms that only observe, cast or mask it do not. Nor do those that work on
-    the new model, such as a projection.
+    They are harmless if they pass the move on, or drop it as a mask does, whatever they
+    add to it. They are also harmless if they work on the new model, as a projection
+    does: a worker that moves to a model then ends next to one that is already there.
     """
-    inputs = frozenset({"move"}), frozenset({"state"}), frozenset({"model"})
-    results, state = _follow(
-        stretch, inputs, _union, _move_rule, lambda x: x == {"state"}
-    )
-    remembers = any(marks & {"move", "scaled"} for marks in state)
-    return any("scaled" in x or (remembers and {"move", "state"} <= x) for x in results)
+    forward = Run((2, 1, 1), start=3)
+    back = Run((-1, 1, 1), start=3)
+    from_zero = forward._replace(start=0, applies=True)
+    from_three = back._replace(applies=True)  # both arrive at 2
+    results = _results(stretch, forward, back, from_zero, from_three)
+    with np.errstate(all="ignore"):  # NaN shows nothing, and fails each comparison
+        first, *later = (results[0] - results[1]) / (3 * SIZES)
+        gaps = np.cumsum(results[2] - results[3], 0) / (3 * SIZES) - 1
+    rescales = (abs(first - 1) > _ROUNDING) & (first != 0)
+    repeats = (np.abs(later) > _ROUNDING).any(0)
+    stay_apart = (abs(gaps) > _SMALL_DECAY).any(0)
+    return bool(((rescales | repeats) & stay_apart).any())
 
 
 def is_beyond_sgd(stretch: Stretch) -> bool:
-    """Return whether the result has earlier updates in it, or only the sign of this."""
-
-    def rule(eqn: Any, inputs: list[frozenset[str]]) -> list[frozenset[str]]:
-        marks = frozenset() if _factor(eqn) == 0 else _union(inputs)
-        if eqn.primitive.name == "sign" and "move" in marks:
-            marks |= {"sign"}
-        if eqn.primitive.name == "add" and {"move", "state"} <= marks:
-            marks |= {"sum"}
-        return inputs if kinds.is_copy(eqn) else [marks] * len(eqn.outvars)
-
-    inputs = frozenset({"move"}), frozenset({"state"}), frozenset()
-    results, state = _follow(stretch, inputs, _union, lambda _: rule)
-    return "sign" in _union(results) or "sum" in _union(results) & _union(state)
+    """Return whether the result depends on earlier updates, or only on this sign."""
+    always, late = _results(stretch, _ALWAYS, Run((0, 1, 1)))
+    remembers = _differ(always[1], late[1]).any()
+    first = _odd(always[0])
+    is_sign = np.isclose(first, first[..., :1], atol=0).all(-1) & first.all(-1)
+    return bool(remembers or is_sign.any())
 
 
 def is_linear(stretch: Stretch) -> bool:
-    """Return whether the transforms only add updates, and multiply them by factors."""
-    found = []
-
-    def rule(eqn: Any, marks: list[bool]) -> list[bool]:
-        if kinds.is_copy(eqn):
-            return marks
-        name = eqn.primitive.name
-        if name == "mul":
-            found.append(not all(marks))
-        elif name in ("div", "select_n"):  # the divisor, or the predicate
-            found.append(not marks[-1 if name == "div" else 0])
-        else:
-            found.append(not any(marks) or name in kinds.SIGNED_SUMS | kinds.MOVES)
-        return [any(marks)] * len(eqn.outvars)
-
-    _follow(stretch, (True, False, False), any, lambda _: rule)
-    return all(found)
+    """Return whether the result for a mean of updates is the mean of the results."""
+    runs = (Run((x, x, x), start=1) for x in (3, -1, 1))
+    (high, low, mean), is_complete = _probe(stretch, *runs)
+    with np.errstate(all="ignore"):
+        return is_complete and not _differ(high - mean, mean - low).any()
 
 
 def decays(stretch: Stretch) -> bool:
-    """Return whether the transforms add a multiple of the parameters to the update."""
-
-    def rule(eqn: Any, inputs: list[frozenset[str]]) -> list[frozenset[str]]:
-        marks = frozenset() if _factor(eqn) == 0 else _union(inputs)
-        if eqn.primitive.name == "mul" and marks == {"model"}:
-            marks |= {"decay"}
-        return inputs if kinds.is_copy(eqn) else [marks] * len(eqn.outvars)
-
-    inputs = frozenset({"move"}), frozenset(), frozenset({"model"})
-    results, _ = _follow(stretch, inputs, _union, lambda _: rule)
-    return "decay" in _union(results)
+    """Return whether the transforms move all parameters, even without an update."""
+    away, at_zero = _results(stretch, Run((0, 0, 0), start=1), Run((0, 0, 0)))
+    return bool(_differ(away[0], at_zero[0]).all(-1).any())
 
 
 def has_momentum(stretch: Stretch) -> bool:
-    """Return whether the result includes a decaying sum of earlier updates.
+    """Return whether one update still moves the model its way two steps later.
 
-    A second moment is no momentum, and neither is a plain sum of micro-batches.
+    A weight decay does so only if the results are applied, and an optimizer that
+    computes the model from its state only if they are not. The largest update with a
+    result decides, because a decay matters least next to it.
     """
-    if (traced := trace(stretch)) is None:
-        return False
-    updates, states, params = map(jax.tree.leaves, _arguments(stretch))
-    inputs = [frozenset({_UPDATE})] * len(updates)
-    inputs += [_marks_of_state(k, x) for k, x in enumerate(states)]
-    inputs += [frozenset()] * len(params)
-    marks = jaxprs.propagate(traced[0], inputs, _union, _momentum_rule)
-    results, state = _split(stretch, traced, marks)
-    read = _union(results)
-    return any(
-        {_UPDATE, ("decayed", k)} <= new and ("old", k) in read
-        for k, new in enumerate(state)
-    )
+    results = np.sign(_odd(_results(stretch, _ONCE, _ONCE._replace(applies=True))))
+    first, last = results[:, 0], results[:, -1]
+    is_largest = np.cumsum(abs(first[..., ::-1]), -1)[..., ::-1] == 1
+    return bool((is_largest & (first * last > 0)).all(0).any())
 
 
 def multiplies_by(
@@ -213,41 +188,35 @@ def _arguments(stretch: Stretch) -> tuple[Any, Any, Any]:
     return stretch.updates, [state for _, state in stretch.parts], stretch.params
 
 
-def _follow(
-    stretch: Stretch,
-    inputs: Sequence[Any],
-    join: Any,
-    rule: Any,
-    is_late: Callable[[Any], bool] = lambda _: False,
-):
-    """Mark updates, states and parameters; return the marks of updates and states.
-
-    A result whose mark ``is_late`` gets that of the next step. ``optax.rprop`` needs
-    this, because it returns what the step before has stored.
-    """
+def _probe(stretch: Stretch, *runs: Run) -> probing.Results:
+    """Run the transforms, and keep the leaves in question; none if they fail."""
     if (traced := trace(stretch)) is None:
-        return [], []
-    trees = zip(_arguments(stretch), inputs, strict=True)
-    marks = [mark for tree, mark in trees for _ in jax.tree.leaves(tree)]
-
-    def step():
-        outputs = jaxprs.propagate(traced[0], marks, join, rule(traced[0]))
-        return _split(stretch, traced, outputs)
-
-    results, state = step()
-    updates, old, _ = map(jax.tree.leaves, _arguments(stretch))
-    if any(map(is_late, results)) and len(state) == len(old):
-        marks[len(updates) : len(updates) + len(old)] = state
-        pairs = zip(results, step()[0], strict=True)
-        results = [later if is_late(first) else first for first, later in pairs]
-    return results, state
+        return probing.Results(np.zeros((len(runs), 3, 0, 1, len(SIZES))), True)
+    jaxpr, (updates, _) = traced
+    leaves = len(jax.tree.leaves(updates))
+    results = probing.run(jaxpr, _arguments(stretch), leaves, runs)
+    return results._replace(
+        updates=results.updates[:, :, in_question(stretch, updates)]
+    )
 
 
-def _split(stretch: Stretch, traced: Any, marks: list[Any]) -> tuple[list, list]:
-    """Divide the marks of all results into those of updates in question, and states."""
-    updates, _ = traced[1]
-    results = [marks[k] for k in in_question(stretch, updates)]
-    return results, marks[len(jax.tree.leaves(updates)) :]
+def _results(stretch: Stretch, *runs: Run) -> np.ndarray:
+    return _probe(stretch, *runs).updates
+
+
+def _differ(a: np.ndarray, b: np.ndarray) -> np.ndarray:
+    """Return where two results differ by more than rounding; NaN shows nothing."""
+    with np.errstate(all="ignore"):
+        return abs(a - b) > _ROUNDING * np.minimum(abs(a), abs(b)) + _CANCELLATION
+
+
+def _odd(results: np.ndarray) -> np.ndarray:
+    """Return the result for each positive size, minus that for the negative one."""
+    mirrored = results[..., ::-1]
+    with np.errstate(all="ignore"):
+        return np.where(_differ(results, mirrored), results - mirrored, 0)[
+            ..., SIZES > 0
+        ]
 
 
 def in_question(stretch: Stretch, tree: Any) -> list[int]:
@@ -255,27 +224,6 @@ def in_question(stretch: Stretch, tree: Any) -> list[int]:
     paths = [path for path, _ in jax.tree.leaves_with_path(tree)]
     own = stretch.leaves if set(stretch.leaves) <= set(paths) else set(paths)
     return [k for k, path in enumerate(paths) if path in own]
-
-
-def _masking(closed: Any) -> set[int]:
-    """Return the ids of the equations that multiply by zeros and ones."""
-    values = dict(zip(closed.jaxpr.constvars, closed.consts, strict=True))
-
-    def is_mask(v):
-        if v.aval.dtype == bool:
-            return True
-        x = v.val if isinstance(v, Literal) else values.get(v)
-        return x is not None and not isinstance(x, Tracer) and np.isin(x, (0, 1)).all()
-
-    found = set()
-    for eqn in closed.jaxpr.eqns:
-        name = eqn.primitive.name
-        if kinds.is_copy(eqn) or name in kinds.RESHAPES:
-            pairs = zip(eqn.invars, eqn.outvars, strict=False)
-            values.update({new: 1 for old, new in pairs if is_mask(old)})
-        elif name == "mul" and any(map(is_mask, eqn.invars)):
-            found.add(id(eqn))
-    return found
 
 
 def _number(variable: Any) -> float | None:
@@ -287,91 +235,3 @@ def _factor(eqn: Any) -> float | None:
     """Return the constant with which an equation multiplies, if there is one."""
     numbers = map(_number, eqn.invars) if eqn.primitive.name == "mul" else ()
     return next((x for x in numbers if x is not None), None)
-
-
-# --- signs ---
-
-
-class _Sign(NamedTuple):
-    has_update: bool  # whether the value is computed from the update
-    is_negative: bool  # whether it has the opposite sign, or is a negative number
-
-
-def _join_signs(signs: Sequence[_Sign]) -> _Sign:
-    deciding = [sign for sign in signs if sign.has_update] or signs
-    is_negative = bool(deciding) and all(sign.is_negative for sign in deciding)
-    return _Sign(any(sign.has_update for sign in signs), is_negative)
-
-
-def _sign_rule(eqn: Any, signs: list[_Sign]) -> list[_Sign]:
-    name = eqn.primitive.name
-    signs = [
-        sign if (number := _number(v)) is None else _Sign(False, number < 0)
-        for v, sign in zip(eqn.invars, signs, strict=True)
-    ]
-    if kinds.is_copy(eqn):
-        return signs
-    if name == "is_finite" or name in kinds.COMPARISONS:  # it may choose a branch
-        return [_Sign(False, False)]
-    if name in ("neg", "sub"):
-        signs[-1] = signs[-1]._replace(is_negative=not signs[-1].is_negative)
-    sign = _join_signs(signs[1:] if name == "select_n" else signs)
-    if name in ("mul", "div", "dot_general"):
-        sign = sign._replace(is_negative=signs[0].is_negative != signs[1].is_negative)
-    elif name in _EVEN:
-        sign = sign._replace(is_negative=False)
-    return [sign] * len(eqn.outvars)
-
-
-# --- moves ---
-
-
-def _union(marks: Sequence[frozenset[Any]]) -> frozenset[Any]:
-    return frozenset().union(*marks)
-
-
-def _move_rule(jaxpr: Any) -> Callable[..., list[frozenset[str]]]:
-    masking = _masking(jaxpr)
-
-    def rule(eqn, inputs):
-        if kinds.is_copy(eqn):
-            return inputs
-        name = eqn.primitive.name
-        marks = _union(inputs[1:] if name == "select_n" else inputs)
-        if name == "add" and "model" in marks:
-            marks -= {"move"}  # the sum is the new model
-        elif name in _SCALING and "move" in marks and _factor(eqn) != 1:
-            marks |= set() if id(eqn) in masking else {"scaled"}
-        return [marks] * len(eqn.outvars)
-
-    return rule
-
-
-# --- momenta ---
-
-_UPDATE = "update", -1
-_FACTOR = "factor", -1  # a number in the state, such as an injected hyperparameter
-
-
-def _marks_of_state(k: int, x: Any) -> frozenset[tuple[str, int]]:
-    if not jnp.issubdtype(jnp.result_type(x), jnp.inexact):
-        return frozenset()
-    return frozenset({("old", k)} | (set() if jnp.ndim(x) else {_FACTOR}))
-
-
-def _momentum_rule(eqn: Any, inputs: list[frozenset[Any]]) -> list[frozenset[Any]]:
-    """Follow the values that keep their signs, and note which of them decay."""
-    if kinds.is_copy(eqn):
-        return inputs
-    name = eqn.primitive.name
-    factor = _factor(eqn)
-    is_square = name == "mul" and eqn.invars[0] is eqn.invars[1]
-    is_even = name in _EVEN and eqn.params.get("y") != 1
-    marks = _union(inputs[:1] if name == "div" else inputs)
-    if is_square or is_even or name in kinds.COMPARISONS or factor == 0:
-        marks = frozenset()
-    elif name == "mul":
-        for x, other in zip(inputs, reversed(inputs), strict=True):
-            if 0 < (factor or 0) < 1 or (_FACTOR in other and _UPDATE not in other):
-                marks |= {("decayed", k) for kind, k in x if kind == "old"}
-    return [marks] * len(eqn.outvars)

@@ -2,7 +2,7 @@
 
 import inspect
 import itertools
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -13,7 +13,12 @@ from bagua_jax._internal import extra_args, replication, unused_arrays, warning
 from bagua_jax._internal.in_optax import effects, purity, taking_back
 from bagua_jax._internal.in_optax.effects import Stretch
 from bagua_jax._internal.jaxprs import scattered
-from bagua_jax._internal.patches.optax_frames import Chain, callers, parts_of_chain
+from bagua_jax._internal.patches.optax_frames import (
+    Chain,
+    Part,
+    callers,
+    parts_of_chain,
+)
 
 _CONDITIONS = ("optax:conditionally_transform", "optax:conditionally_mask")
 # Wrappers that use the gradient next to the transform inside of them.
@@ -77,15 +82,16 @@ def require_none_undone(caller: str, updates: Any, cure: str) -> None:
     """Serve an optimizer that computes the next model from its own state.
 
     Raises:
-        ValueError: if a later transform of its chain decays or rescales the update.
+        ValueError: if a later transform of its chain changes the model.
     """
 
     def findings() -> Iterator[bool]:
         if _is_judged():
             _, after = _neighbours(updates)
             yield any(effects.decays(x) or effects.distorts(x) for x in after)
+            yield any(_placement(x) == "weight" for c in _chains() for x in c.after)
 
-    if _first(findings()):
+    if _first(filter(None, findings())):
         raise ValueError(
             f"{caller}: it computes the model from its own state, so its next step "
             "undoes a later transform of its chain, such as weight decay or a "
@@ -164,16 +170,48 @@ def _chains() -> list[Chain]:
     return [chain for caller in callers() if (chain := caller.as_chain())]
 
 
-def _stretch(parts: Iterable[tuple[Any, Any]], chain: Chain, leaves: Any) -> Stretch:
+def _stretch(parts: Sequence[Part], chain: Chain, leaves: Any) -> Stretch:
     """Return the pure ones of some transforms of a running chain."""
     extra = {k: x for k, x in chain.extra_args.items() if purity.is_pure(x)}
+    parts = _replaced(parts, lambda x: _as_declared(x, chain.updates))
     pure = [*_pure_parts(parts, chain.extra_args.keys() - extra.keys())]
     return Stretch(pure, chain.updates, chain.params, extra, leaves)
 
 
-def _pure_parts(
-    parts: Iterable[tuple[Any, Any]], withheld: set[str]
-) -> Iterator[tuple[Any, Any]]:
+def _replaced(
+    parts: Sequence[Part], change: Callable[[Part], list[Part]]
+) -> list[Part]:
+    """Change each transform, and open only the inner chains in which one changes."""
+    changed = []
+    for part in parts:
+        inner = parts_of_chain(*part)
+        new = _replaced(inner, change)
+        changed += change(part) if [*map(id, new)] == [*map(id, inner)] else new
+    return changed
+
+
+def _as_declared(part: Part, updates: Any) -> list[Part]:
+    """Replace another algorithm, which cannot run alone, by a plain transform.
+
+    An exchange of models works on the new model, so it may follow anything.
+    """
+    placement = _placement(part)
+    if placement is None:
+        return [part]
+    if placement == "weight":
+        return []
+    share_of_mean = optax.with_extra_args_support(optax.scale(0.5))
+    plain = share_of_mean if placement == "gradient" else optax.adam(0.1)
+    return [(plain.update, jax.eval_shape(plain.init, updates))]
+
+
+def _placement(part: Part) -> str | None:
+    """Return the placement of a registered algorithm; None for other transforms."""
+    bound = getattr(part[0], "args", ())
+    return next((x.placement for x in bound if isinstance(x, Algorithm)), None)
+
+
+def _pure_parts(parts: Iterable[Part], withheld: set[str]) -> Iterator[Part]:
     """Skip impure transforms. Keep the pure parts of a chain, such as ``adamw``."""
     for update, state in parts:
         if purity.is_pure(update) and not _requires(update, state, withheld):
@@ -230,7 +268,7 @@ def _in_chains(
                 f"the optimizer in bagua_jax.local(optimizer, {algorithm.axis_name!r})."
             )
     elif algorithm.placement == "weight":
-        if any(map(_distorts_move, after)):
+        if any(map(effects.distorts, after)):
             yield (
                 "it must come last in a chain. Its result is the move to the exchanged "
                 "model, and a later transform changes this move, so the workers do not "
@@ -242,7 +280,7 @@ def _in_chains(
             "it is an optimizer, and its chain has another one. Each reverses the sign "
             f"of the gradient, so the loss rises. Use {call} instead of the other."
         )
-    elif algorithm.has_own_params and any(map(_distorts_move, after)):
+    elif algorithm.has_own_params and any(map(effects.distorts, after)):
         yield (
             "it must come last in a chain. Its result includes the move to the other "
             "workers' models, and a later transform changes this move. Pass a schedule "
@@ -258,17 +296,6 @@ def _commutes(before: list[Stretch]) -> bool:
     offered = (chain.extra_args for chain in _chains())
     has_second = any(name in extra for extra in offered for name in extra_args.NAMES)
     return not has_second and all(map(effects.is_linear, before))
-
-
-def _distorts_move(stretch: Stretch) -> bool:
-    """A second exchange of models works on the new model, so it may follow."""
-    parts = [x for x in stretch.parts if not _exchanges_models(x[0])]
-    return effects.distorts(stretch._replace(parts=parts))
-
-
-def _exchanges_models(update: Any) -> bool:
-    bound = getattr(update, "args", ())
-    return any(isinstance(x, Algorithm) and x.placement == "weight" for x in bound)
 
 
 def _undone(algorithm: Algorithm, before: list[Stretch]) -> Iterator[str]:
@@ -308,25 +335,24 @@ def _frozen(algorithm: Algorithm, updates: Any, others: list[Stretch]) -> Iterat
 
 
 def _has_optimizer(stretch: Stretch) -> bool:
-    """Return whether there is an optimizer; a mere -1 asks for gradient ascent."""
+    """Return whether there is an optimizer, perhaps written as moments and a -1.
+
+    A -1 without moments asks for gradient ascent.
+    """
     if not effects.descends(stretch):
         return False
-    parts = [
-        x
-        for x in stretch.parts
-        if not effects.only_negates(stretch._replace(parts=[x]))
-    ]
-    return effects.descends(stretch._replace(parts=parts))
+    parts = stretch.parts
+    others = [x for x in parts if not effects.only_negates(stretch._replace(parts=[x]))]
+    with_moments = [x for x in parts if _has_floats(x[1])]
+    return effects.descends(stretch._replace(parts=others)) or effects.distorts(
+        stretch._replace(parts=with_moments)
+    )
 
 
 def _has_undeclared_optimizer(stretch: Stretch) -> bool:
-    """Return whether there is one outside of ``local``, perhaps as moments and a -1."""
-    stretch = stretch._replace(parts=[x for x in stretch.parts if not _is_local(x[0])])
-    with_moments = [x for x in stretch.parts if _has_floats(x[1])]
-    return effects.descends(stretch) and (
-        _has_optimizer(stretch)
-        or effects.distorts(stretch._replace(parts=with_moments))
-    )
+    """Return whether there is an optimizer outside of ``local``."""
+    parts = _replaced(stretch.parts, lambda x: [] if _is_local(x[0]) else [x])
+    return _has_optimizer(stretch._replace(parts=parts))
 
 
 def _has_floats(state: Any) -> bool:

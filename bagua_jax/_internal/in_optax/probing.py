@@ -194,10 +194,10 @@ class _Machine:
         dtype = jax.typeof(x).dtype
         is_number = jnp.issubdtype(dtype, jnp.number) or dtype == jnp.bool_
         if isinstance(x, Tracer) or not is_number or not np.size(x):
-            return np.float64(0.5 if _is_scalar(jax.typeof(x), jnp.inexact) else 1)
+            return np.array(0.5 if _is_scalar(jax.typeof(x), jnp.inexact) else 1.0)
         elements = np.asarray(x).real.ravel()
         if len(elements) == 1:
-            return np.float64(elements[0].astype(dtype).real)
+            return np.array(elements[0].astype(dtype).real, np.float64)
         chosen = np.linspace(0, len(elements) - 1, self._cases).astype(int)
         return elements[chosen, None].astype(np.float64)
 

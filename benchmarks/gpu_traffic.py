@@ -124,8 +124,7 @@ def parameters(model: str) -> int:
 
 def arguments(row: str) -> tuple[str, dict[str, Any]]:
     """Return the name and the options of a row's algorithm."""
-    options = (read_call_text(row) if "(" in row else None) or {"name": row}
-    name = options.pop("name")
+    name, options = read_call_text(row) or (row, {})
     return name, options or dict(survey.FIRST[name].options)
 
 

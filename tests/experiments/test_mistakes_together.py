@@ -113,7 +113,7 @@ def test_a_no_break_space_is_a_space_outside_of_quotes():
 @pytest.mark.parametrize("name", ["a\u3000b.csv", "10.30\u202fAM.csv"])
 def test_the_name_of_a_file_keeps_its_spaces(name):
     task = config.read_yaml(f"task:\xa0table(path={name},\xa0label=y)")["task"]
-    assert read_call_text(task) == {"name": "table", "path": name, "label": "y"}
+    assert read_call_text(task) == ("table", {"path": name, "label": "y"})
 
 
 # --- passwords ---

@@ -184,19 +184,17 @@ def _source(key: str, value: Any) -> str:
         return f"...,  # {value}"
     if value is None or not (key in _OBJECTS or key.endswith("optimizer")):
         return repr(value).replace("'", '"')
-    call = strict_yaml.read_call_text(value) if isinstance(value, str) else value
-    call = dict(call) if isinstance(call, dict) else {}
-    if (
-        key != "compressor"
-        or (name := call.pop("name", "")) not in compressors.REGISTRY
-    ):
+    if key != "compressor" or not (call := _built_in_compressor(value)):
         return f"...,  # {value}"
-    arguments = []
-    for at, x in call.items():
-        inner = strict_yaml.read_call_text(x) if isinstance(x, str) else x
-        is_nested = (
-            isinstance(inner, dict) and inner.get("name") in compressors.REGISTRY
-        )
-        written = _source(key if is_nested else "", x)
-        arguments.append(written if isinstance(at, int) else f"{at}={written}")
-    return f"bagua_jax.compressors.{name}({', '.join(arguments)})"
+    texts = {
+        at: _source(key if _built_in_compressor(x) else "", x)
+        for at, x in call.arguments.items()
+    }
+    return strict_yaml.join_call(f"bagua_jax.compressors.{call.name}", texts)
+
+
+def _built_in_compressor(value: Any) -> strict_yaml.Call | None:
+    call = strict_yaml.read_call_text(value) if isinstance(value, str) else None
+    if isinstance(value, dict) and "name" in value:
+        call = strict_yaml.Call.of_mapping(value)
+    return call if call and call.name in compressors.REGISTRY else None

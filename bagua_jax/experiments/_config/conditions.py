@@ -19,7 +19,7 @@ from bagua_jax.experiments._config.fields import (
     require_ranges,
     setting,
 )
-from bagua_jax.experiments._config.strict_yaml import with_arguments
+from bagua_jax.experiments._config.strict_yaml import split_call, with_arguments
 from bagua_jax.experiments._config.types import check_value, type_hints
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -189,6 +189,11 @@ class Conditions:
         for name in ("text", "tokenizer"):  # these become arguments of the task
             if value := getattr(self, name):
                 require_path(name, value)
+                if split_call(self.task) is None:
+                    raise ConfigError(
+                        f"{name}: is an argument of a language task, such as kjv, but "
+                        f"the task is {quote(self.task)}. Remove it, or name that task."
+                    )
                 task = with_arguments(self.task, {name: value})
                 object.__setattr__(self, "task", task)
                 object.__setattr__(self, name, "")

@@ -21,6 +21,7 @@ from bagua_jax.experiments._config.fields import (
 )
 from bagua_jax.experiments._config.mistakes import together
 from bagua_jax.experiments._config.strict_yaml import (
+    nested,
     read_call_text,
     read_yaml,
     split_at_commas,
@@ -106,9 +107,10 @@ class OptimizerConfig:
         {'name': 'adamw', 'learning_rate': 0.01, 'b1': 0.8}
         """
         call = read_call_text(optimizer) if isinstance(optimizer, str) else None
-        if call is None or 1 in call:
+        if call is None or 1 in call.arguments:
             return optimizer
-        return {"learning_rate" if key == 0 else key: x for key, x in call.items()}
+        fields = call.as_mapping()
+        return {"learning_rate" if key == 0 else key: x for key, x in fields.items()}
 
     def _inherits(self, key: str) -> bool:
         """Return whether an entry's optimizer takes a field from the experiment's."""
@@ -240,15 +242,16 @@ def parse_algorithm(raw: Any, path: str) -> AlgorithmConfig:
     call = read_call_text(raw) if raw.rstrip().endswith(")") else None
     if call is None:
         return AlgorithmConfig(raw)
-    algorithm = AlgorithmConfig(call.pop("name"))
-    if not all(isinstance(key, str) for key in call):
+    algorithm = AlgorithmConfig(call.name)
+    arguments = dict(call.arguments)
+    if not all(isinstance(key, str) for key in arguments):
         raise ConfigError(
             f"{path}: arguments of an algorithm need their names, such as "
             f"bytegrad(error_feedback=both); got {quote(raw)}."
         )
-    values = (re.sub(r"[^\w.+-]+", "-", str(x)).strip("-") for x in call.values())
+    values = (re.sub(r"[^\w.+-]+", "-", str(x)).strip("-") for x in arguments.values())
     label = "-".join([algorithm.label, *values])
-    return dataclasses.replace(algorithm, label=label, arguments=call)
+    return dataclasses.replace(algorithm, label=label, arguments=arguments)
 
 
 def algorithm_to_dict(algorithm: AlgorithmConfig) -> dict[str, Any]:
@@ -260,13 +263,13 @@ def algorithm_to_dict(algorithm: AlgorithmConfig) -> dict[str, Any]:
         entry["may_diverge"] = True
     if algorithm._wait:
         entry["wait"] = waiting.write(algorithm._wait)
-    return entry | dict(algorithm.arguments)
+    return entry | nested(algorithm.arguments, ("name", "label"))
 
 
 def optimizer_to_dict(optimizer: OptimizerConfig) -> dict[str, Any]:
     """Return an optimizer as a config file writes it."""
     own = {"name": optimizer.name, "learning_rate": optimizer.learning_rate}
-    own |= optimizer.given()
+    own |= nested(optimizer.given())
     if optimizer._written is None:
         return own
     return {key: own.get(key) for key in sorted(optimizer._written)}

@@ -7,11 +7,16 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple, get_args, get_origin
 
 from bagua_jax._internal.system.own_code import is_installed, last_own_frame
 from bagua_jax.experiments._config import arithmetic, check_value, given_objects, paths
-from bagua_jax.experiments._config.strict_yaml import read_call_text
+from bagua_jax.experiments._config.strict_yaml import (
+    Call,
+    CallArguments,
+    read_as,
+    read_call_text,
+)
 from bagua_jax.experiments._digests import code
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -182,30 +187,52 @@ def signature(factory: Callable[..., Any]) -> dict[str, inspect.Parameter]:
     return {k: p for k, p in signature.parameters.items() if p.kind not in variadic}
 
 
-def read_call(
-    value: Any, registry: Mapping[str, Any], where: str
-) -> tuple[str, dict[Any, Any]]:
+def read_call(value: Any, registry: Mapping[str, Any], where: str) -> Call:
     """Read a name and its arguments; positional arguments have integer keys.
 
     Raises:
         ConfigError: if there is no name.
     """
-    call = read_call_text(value) if isinstance(value, str) else value
+    if isinstance(value, str) and (call := read_call_text(value)):
+        return call
     if isinstance(value, dict) and not all(isinstance(key, str) for key in value):
         raise ConfigError(f"{where}: parameters need names, got {quote(value)}.")
-    if not isinstance(call, dict) or not isinstance(call.get("name"), str):
+    if not isinstance(value, dict) or not isinstance(value.get("name"), str):
         example = next(iter(registry))
         raise ConfigError(
             f"{where}: must be a name or a mapping with a name, such as {example} or "
-            f"{{name: {example}}}; got {quote(value)}."
+            f"{{name: {example}}}; got {quote(value)}.{paths.unset(str(value))}"
         )
-    return call["name"], {k: v for k, v in call.items() if k != "name"}
+    return Call.of_mapping(value)
+
+
+def _plain_types(hint: Any) -> set[Any]:
+    """Return the types that a hint allows for a value, or for each value of a list."""
+    if get_origin(hint) is Literal:
+        return {*map(type, get_args(hint))}
+    parts = [part for part in get_args(hint) if part is not ...]
+    return set().union(*map(_plain_types, parts)) if parts else {hint}
+
+
+def _as_declared(parameter: inspect.Parameter, value: Any, text: str) -> Any:
+    """Keep a word such as ``No`` or ``1.10`` as text, if its parameter takes that."""
+    try:
+        types = _plain_types(parameter.annotation)
+    except TypeError:  # an annotation can be any object
+        return value
+    if value is None or not {str} <= types <= {str, int, float, bool, type(None)}:
+        return value
+    return read_as(text, (*types, int) if float in types else (*types,))
 
 
 def _checked(parameter: inspect.Parameter, value: Any, where: str) -> Any:
     value = tuple(value) if isinstance(value, list) else value
-    value = _computed(parameter, value)
-    return check_value(paths.expand(value), parameter.annotation, where)
+    value = paths.expand(_computed(parameter, value))
+    try:
+        return check_value(value, parameter.annotation, where)
+    except ConfigError as error:
+        error.args = (f"{error}{paths.unset(str(value))}",)
+        raise
 
 
 def _computed(parameter: inspect.Parameter, value: Any) -> Any:
@@ -237,7 +264,9 @@ def bind(
         ConfigError: if an argument is unknown or has the wrong type.
     """
     bound: dict[str, Any] = {}
+    texts = given.texts if isinstance(given, CallArguments) else {}
     for key, argument in given.items():
+        text = texts.get(key)
         if isinstance(key, int):
             if key >= len(parameters):
                 raise ConfigError(
@@ -250,6 +279,8 @@ def bind(
             raise unknown(f"{where}.{key} = {quote(argument)}", key, parameters, what)
         if key in bound:
             raise ConfigError(f"{where}.{key}: is given by position and by name.")
+        if text:
+            argument = _as_declared(parameters[key], argument, text)
         bound[key] = read(parameters[key], argument, f"{where}.{key}")
     return bound
 

@@ -1,7 +1,7 @@
 """Read ``~`` and ``${NAME}`` in the paths of a config.
 
 A run's identity has its paths as they are written, so it is the same on every machine.
-They are expanded when they are opened.
+They are expanded when they are opened. :mod:`.variables` has the other variables.
 """
 
 import os
@@ -33,8 +33,21 @@ def expand(value: Any) -> Any:
 
 
 def _expand_text(text: str) -> str:
-    text = _VARIABLE.sub(lambda x: os.environ.get(x[1] or x[2]) or x[0], text)
-    return os.path.expanduser(text)
+    return os.path.expanduser(with_values(text))
+
+
+def variables_in(text: str) -> list[str]:
+    """List the names of the variables in a text.
+
+    >>> variables_in("$DATA/${SET}.csv")
+    ['DATA', 'SET']
+    """
+    return [x[1] or x[2] for x in _VARIABLE.finditer(text)]
+
+
+def with_values(text: str) -> str:
+    """Replace the environment variables that are set."""
+    return _VARIABLE.sub(lambda x: os.environ.get(x[1] or x[2]) or x[0], text)
 
 
 def unset(text: str) -> str:
@@ -43,8 +56,7 @@ def unset(text: str) -> str:
     >>> unset("${NOT_SET_}/a"), unset("a")
     (' The environment variable NOT_SET_ is not set.', '')
     """
-    names = (x[1] or x[2] for x in _VARIABLE.finditer(text))
-    name = next((name for name in names if not os.environ.get(name)), "")
+    name = next((x for x in variables_in(text) if not os.environ.get(x)), "")
     return f" The environment variable {name} is not set." if name else ""
 
 

@@ -8,8 +8,8 @@ import copy
 import functools
 import json
 import re
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, NamedTuple
 
 import yaml
 
@@ -19,6 +19,7 @@ from bagua_jax.experiments.config.messages import UNWRITABLE, ConfigError, quote
 
 __all__ = [
     "MAX_BYTES",
+    "Call",
     "line_of",
     "read_call_text",
     "read_yaml",
@@ -269,42 +270,130 @@ def split_at_commas(text: str) -> list[str]:
     return [part for part in parts if part.strip()]
 
 
-def with_arguments(text: str, given: Mapping[str, Any]) -> str:
-    """Add arguments to ``name`` or ``name(value, key=value)``.
+class CallArguments(dict[Any, Any]):
+    """The values of a call, by name or position.
+
+    Attributes:
+        texts: each value as the call writes it. YAML reads ``No`` and ``1.10`` as a
+            truth value and a number, and only the function knows if they are names.
+    """
+
+    def __init__(self, texts: Mapping[Any, str]):
+        super().__init__({key: read_yaml(text) for key, text in texts.items()})
+        self.texts = texts
+
+
+class Call(NamedTuple):
+    """A function's name and its arguments; positions are integer keys."""
+
+    name: str
+    arguments: dict[Any, Any]
+
+    @classmethod
+    def of_mapping(cls, section: Mapping[Any, Any]) -> "Call":
+        """Undo :meth:`as_mapping`."""
+        rest = {key: x for key, x in section.items() if key != "name"}
+        return cls(section["name"], unnested(rest))
+
+    def as_mapping(self) -> dict[Any, Any]:
+        """Return the call as ``{name: f, key: value}``.
+
+        >>> Call("mine:f", {"name": "a", "size": 2}).as_mapping()
+        {'name': 'mine:f', 'size': 2, 'arguments': {'name': 'a'}}
+        """
+        return {"name": self.name} | nested(self.arguments)
+
+
+def nested(
+    arguments: Mapping[Any, Any], fields: Collection[str] = ("name",)
+) -> dict[Any, Any]:
+    """Move below ``arguments`` those that are called like a mapping's own fields."""
+    inner = {key: x for key, x in arguments.items() if key in fields}
+    others = {key: x for key, x in arguments.items() if key not in fields}
+    return others | {"arguments": inner} if inner else others
+
+
+def unnested(
+    arguments: Mapping[Any, Any], fields: Collection[str] = ("name",)
+) -> dict[Any, Any]:
+    """Undo :func:`nested`."""
+    inner = arguments.get("arguments")
+    if not (inner and isinstance(inner, dict) and inner.keys() <= {*fields}):
+        return dict(arguments)
+    return {key: x for key, x in arguments.items() if key != "arguments"} | inner
+
+
+def with_arguments(
+    text: str, given: Mapping[Any, Any], is_plain: Callable[[str], object] | None = None
+) -> str:
+    """Add arguments to ``name`` or ``name(value, key=value)``, or replace them.
+
+    Args:
+        text: the call. Another text is returned as it is.
+        given: values by name or position.
+        is_plain: whether a text needs no quotes; by default all get them.
 
     Example:
         >>> with_arguments("language(layers=2)", {"text": "books/*.txt"})
         'language(layers=2, text="books/*.txt")'
     """
-    call = read_call_text(text)
-    if call is None:
+    if (found := split_call(text)) is None:
         return text
-    name = call.pop("name")
-    written = [
-        ("" if isinstance(key, int) else f"{key}=")
-        + json.dumps(value, ensure_ascii=False)
-        for key, value in (call | dict(given)).items()
-    ]
-    return f"{name}({', '.join(written)})"
+    name, texts = found
+    for key, value in (CallArguments(texts) | dict(given)).items():
+        if isinstance(value, str) and is_plain and is_plain(value):
+            texts[key] = value
+        elif isinstance(value, str) or key in given:
+            texts[key] = json.dumps(value, ensure_ascii=False)
+    return join_call(name, texts)
 
 
-def read_call_text(text: str) -> dict[Any, Any] | None:
-    """Read ``name`` or ``name(value, key=value)``; positions become integer keys.
-
-    >>> read_call_text("blockwise(4, rounding=nearest)")
-    {'name': 'blockwise', 0: 4, 'rounding': 'nearest'}
-    >>> read_call_text("my.codecs:coarse(3)")
-    {'name': 'my.codecs:coarse', 0: 3}
-    >>> read_call_text("hierarchical_averaging(periods={2: 4, 8: None})")
-    {'name': 'hierarchical_averaging', 'periods': {2: 4, 8: None}}
-    """
+def split_call(text: str) -> tuple[str, dict[Any, str]] | None:
+    """Return the name of a call and the texts of its arguments, if it is a call."""
     found = re.fullmatch(r"\s*([\w.]+:\w+|\w+)\s*(?:\((.*)\))?\s*", text)
     if not found:
         return None
-    call: dict[Any, Any] = {"name": found[1]}
+    texts: dict[Any, str] = {}
     for position, part in enumerate(split_at_commas(found[2] or "")):
         key, equals, value = part.partition("=")
-        if not equals or "(" in key:
-            key, value = position, part
-        call[key.strip() if isinstance(key, str) else key] = read_yaml(value.strip())
-    return call
+        if equals and "(" not in key:
+            texts[key.strip()] = value.strip()
+        else:
+            texts[position] = part.strip()
+    return found[1], texts
+
+
+def join_call(name: str, texts: Mapping[Any, str]) -> str:
+    """Undo :func:`split_call`."""
+    parts = (x if isinstance(key, int) else f"{key}={x}" for key, x in texts.items())
+    return f"{name}({', '.join(parts)})"
+
+
+def read_call_text(text: str) -> Call | None:
+    """Read ``name`` or ``name(value, key=value)``.
+
+    >>> read_call_text("blockwise(4, rounding=nearest)")
+    Call(name='blockwise', arguments={0: 4, 'rounding': 'nearest'})
+    >>> read_call_text("my.tasks:load(name=iris)")
+    Call(name='my.tasks:load', arguments={'name': 'iris'})
+    >>> read_call_text("hierarchical_averaging(periods={2: 4, 8: None})").arguments
+    {'periods': {2: 4, 8: None}}
+    """
+    found = split_call(text)
+    return found and Call(found[0], CallArguments(found[1]))
+
+
+def read_as(text: str, types: tuple[type, ...]) -> Any:
+    """Read a value or a list of values; those of other types stay text.
+
+    >>> read_as("[No, 3, 1.10]", (int,))
+    ['No', 3, '1.10']
+    """
+
+    def chosen(value: Any, node: yaml.Node) -> Any:
+        if isinstance(node, yaml.SequenceNode):
+            return [*map(chosen, value, node.value)]
+        is_word = isinstance(node, yaml.ScalarNode) and type(value) not in types
+        return node.value if is_word else value
+
+    return chosen(read_yaml(text), yaml.compose(text, Loader=_Loader))

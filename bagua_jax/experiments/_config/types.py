@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from bagua_jax._internal.text.yaml_numbers import decimal
 from bagua_jax.experiments._config.mistakes import together
-from bagua_jax.experiments._config.strict_yaml import read_call_text
+from bagua_jax.experiments._config.strict_yaml import read_call_text, unnested
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     quote,
@@ -24,10 +24,10 @@ type_hints = functools.cache(typing.get_type_hints)
 def fields_of_call(cls: type, raw: Any) -> Any:
     """Read a call such as ``Memory(decay=0.9)`` as a mapping; other values stay."""
     call = read_call_text(raw) if isinstance(raw, str) else None
-    if not call or call.pop("name").lower() != cls.__name__.lower():
+    if not call or call.name.lower() != cls.__name__.lower():
         return raw
     positions = dict(enumerate(f.name for f in dataclasses.fields(cls)))
-    return {positions.get(key, str(key)): value for key, value in call.items()}
+    return {positions.get(key, str(key)): value for key, value in call.arguments.items()}
 
 
 def parse_dataclass(cls: type, raw: Any, path: str) -> Any:
@@ -43,7 +43,8 @@ def parse_dataclass(cls: type, raw: Any, path: str) -> Any:
     hints = dict(type_hints(cls))
     if hints.pop("arguments", None):
         own = {key: value for key, value in raw.items() if key in hints}
-        raw = own | {"arguments": {k: v for k, v in raw.items() if k not in own}}
+        others = {key: value for key, value in raw.items() if key not in own}
+        raw = own | {"arguments": unnested(others, hints)}
         hints["arguments"] = Any
     values = {}
     with together() as noted:
@@ -114,6 +115,8 @@ def check_value(value: Any, hint: Any, name: str) -> Any:
         checked = [option for option in others if _is_checkable_type(option)]
         if len(checked) == 1 and (len(others) == 1 or checked != [str]):
             return check_value(value, checked[0], name)
+        if isinstance(value, bool) and str in others and {*others} <= {str, int, float}:
+            return check_value(value, str, name)
         return value
     if not (isinstance(hint, type) and hint in _TYPE_NAMES):
         return value
@@ -125,6 +128,8 @@ def check_value(value: Any, hint: Any, name: str) -> Any:
         hint is not bool and isinstance(value, bool)
     ):
         cure = _without_schedule(value, name) if hint in (int, float) else ""
+        if hint is str and isinstance(value, int | float):
+            cure = " If it is text, write it in quotes."
         raise ConfigError(
             f"{name}: must be {_TYPE_NAMES[hint]}, got {quote(value)}.{cure}"
         )

@@ -60,14 +60,15 @@ def once(parts: RunParts, arguments: object, count: Callable[[], Any]) -> Any:
 
 
 def _is_only_ours(parts: RunParts) -> bool:
-    """Return whether no code and no file of the user's can change the algorithm."""
+    """Return whether no code, file or variable of the user's can change the algorithm."""
     settings = parts.run.identity | {"task": ""}
     factory = catalog.entry(parts.run.algorithm.name).factory
-    texts = map(paths.expand, own_code.texts_in(settings["algorithm"]))
+    texts = [*own_code.texts_in(settings["algorithm"])]
     return (
         getattr(factory, "__module__", "").startswith("bagua_jax.")
         and not own_code.own_names(settings)
-        and not any(map(os.path.isfile, texts))
+        and not any(map(paths.variables_in, texts))
+        and not any(map(os.path.isfile, paths.expand(texts)))
     )
 
 

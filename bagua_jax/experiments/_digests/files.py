@@ -57,6 +57,11 @@ def of_file(path: str) -> str:
         return "unreadable"
 
 
+def is_sampled(path: str) -> bool:
+    """Return whether :func:`of_file` reads only parts of a file."""
+    return os.path.isfile(path) and os.path.getsize(path) > _MAX_HASHED_BYTES
+
+
 @functools.cache
 def _hash_file(path: str, size: int, *times: int) -> str:
     del times  # part of the cache's key

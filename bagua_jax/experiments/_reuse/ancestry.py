@@ -179,7 +179,9 @@ def changes(run: Run) -> str:
         is_other = lines[count - 1].get("check") != check
     else:  # it is being trained again, or has now ended sooner
         summary = integrity.glance(folder / folders.SUMMARY)
-        is_other = bool(summary.get("diverged"))
+        name = record["ancestors"][-1]["name"]  # a variable may name another folder
+        has_other_run = bool(lines) and lines[0].get("run", name) != name
+        is_other = has_other_run or bool(summary.get("diverged"))
     return f"its ancestor {folder} changed" if is_other else ""
 
 
@@ -536,7 +538,7 @@ def leak(run: Run, task: Task) -> str:
     then = sources.stored(source) or {}
     # Another task on other files is a fine-tuning, whose data are meant to differ.
     shared = then.keys() & sources.current(run, task).keys()
-    files = [x for x in shared if not (sources.is_code(x) or "tokenizer" in x)]
+    files = [x for x in shared if sources.is_data(x) and "tokenizer" not in x]
     if source.task != run.task and not files:
         return ""
     if begun := origin.read(source.folder):

@@ -215,7 +215,7 @@ def record(run: Run, given: Inputs | None = None, *, goes_on: bool = False) -> N
 
 def _store(now: Present) -> None:
     traces = [now.trace] if isinstance(now.trace, Trace) else []
-    sources.write(now.run, now.files, traces)
+    sources.write(now.run, now.files, traces, now.times)
 
 
 def _warn_for_good(run: Run, begun: Origin | None, sentences: Sequence[str]) -> None:
@@ -263,6 +263,8 @@ def _confirm(now: Present, verdict: Verdict) -> list[str]:
     run = now.run
     then = sources.stored(run)
     begun = origin.read(run.folder)
+    if then and not verdict.is_outdated:
+        sources.write(run, then, times=now.times)
     differs = verdict.is_outdated or (verdict.parts and not verdict.obstacle)
     if differs and not verdict.is_outdated:
         is_rounding = verdicts.is_rounding(run, now, verdict.parts)
@@ -392,6 +394,8 @@ def cautions(runs: Sequence[Result]) -> list[str]:
     for run, begun in origins:
         change = ancestry.changes(run.run)
         outdated = [f"{change} after the run began."] if change else []
+        if touched := sources.touched(run.run, begun):
+            outdated.append(f"{sources.listed(touched)} {sources.TOUCHED}.")
         for sentence in *begun.warnings, *outdated:
             labels.setdefault(sentence, set()).add(run.label)
     lines = [f"{', '.join(sorted(who))}: {text}" for text, who in labels.items()]

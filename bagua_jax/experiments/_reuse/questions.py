@@ -171,6 +171,8 @@ def _of_a_requeued_job(now: Present, verdict: Verdict) -> str:
     """A job continues its own run if only its libraries or its devices are others."""
     if not _can_go_on(now.run, now):
         return _OTHER_DATA
+    if verdict.touched:  # a job may copy its data to its node
+        return ""
     is_edited = verdict.is_outdated or (verdict.is_open and not verdict.obstacle)
     if not (is_edited and verdict.is_certain):
         return ""
@@ -179,6 +181,8 @@ def _of_a_requeued_job(now: Present, verdict: Verdict) -> str:
 
 
 def _in_words(verdict: Verdict) -> str:
+    if verdict.touched:
+        return f"{sources.listed(verdict.touched)} {sources.TOUCHED}"
     if verdict.files or not verdict.parts:
         return f"{verdict}, and {verdict.obstacle}"
     verb = "differs" if verdict.parts in (("task",), ("method",)) else "differ"

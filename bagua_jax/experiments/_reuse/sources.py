@@ -1,9 +1,10 @@
 """The digests of the user's code and files, which :mod:`.verdicts` compares.
 
 A run is identified by its config. Its ``sources.json`` has the digests of the modules
-that the config names, and of the files that the task reads. Only the digests are
-compared, so a project may be moved. Runs without this file count as unchanged. The file
-also has the digests of the traced program.
+that the config names, of the files that the task reads, and of the variables that the
+user's functions get. Only the digests are compared, so a project may be moved. Runs
+without this file count as unchanged. The file also has the digests of the traced
+program, and the times of files that are too large to be digested whole.
 """
 
 import contextlib
@@ -18,6 +19,7 @@ from bagua_jax._internal.old_versions.runs import documents
 from bagua_jax._internal.system.paths import by_common_folder, relative
 from bagua_jax.experiments._config import Run, own_code
 from bagua_jax.experiments._config import paths as _paths
+from bagua_jax.experiments._config import variables as _variables
 from bagua_jax.experiments._digests import code as _code
 from bagua_jax.experiments._digests import files as _digests
 from bagua_jax.experiments._digests.caches import UNKNOWN
@@ -31,6 +33,12 @@ from bagua_jax.experiments.tasks import Task, _files_read, data_of
 
 UNCERTAIN = "cannot be compared and may have changed"
 """Ends the sentence about code without a file, or that is not what its file says."""
+
+TOUCHED = "has another time of change, and is too large to be compared whole"
+"""Ends the sentence about a file of :func:`touched`."""
+
+Times = dict[str, float]
+"""When files were last written, by path, in seconds since 1970."""
 
 _FILE = "sources.json"
 _MAX_LISTED = 50  # more data files share one digest
@@ -63,7 +71,7 @@ def _with_named(run: Run, read: Digests) -> Digests:
     data |= read
     if len(data) > _MAX_LISTED:
         data = dict(_by_folder(data))
-    return _relative(code | data)
+    return _relative(code | data) | _variables.digests(run.identity)
 
 
 def _by_folder(data: Digests) -> Iterator[tuple[str, str]]:
@@ -138,13 +146,20 @@ def _document(run: Run) -> dict[str, Any]:
     return found.value if found else {}
 
 
-def write(run: Run, digests: Digests, programs: list[Trace] | None = None) -> None:
-    """Store the digests of a run, if it has any; by default its programs stay."""
-    before = stored(run), traces(run)
+def write(
+    run: Run,
+    digests: Digests,
+    programs: list[Trace] | None = None,
+    times: Times | None = None,
+) -> None:
+    """Store the digests of a run, if it has any; by default programs and times stay."""
+    before = stored(run), traces(run), _stored_times(run)
     programs = before[1] if programs is None else programs
-    if digests and (digests, programs) != before:
+    times = before[2] if times is None else times
+    if digests and (digests, programs, times) != before:
         records = [*map(dataclasses.asdict, programs)]
         value = {"digests": digests, "traces": records}
+        value |= {"times": times} if times else {}
         integrity.write_document(run.folder / _FILE, value, run.key)
 
 
@@ -184,6 +199,41 @@ def upgrade(run: Run) -> None:
         write(run, upgraded(then, run))
 
 
+# --- files that are too large to be digested whole ---
+
+
+def current_times(run: Run, task: Task) -> Times:
+    """Return when the large files of a run were last written."""
+    files = files_of(run, task)
+    _, data = named(run.identity)
+    return _times_of((data | files.read).keys() - files.written)
+
+
+def _times_of(paths: Iterable[str]) -> Times:
+    large = sorted(filter(_digests.is_sampled, paths))
+    return {relative(path): os.path.getmtime(path) for path in large}
+
+
+def _stored_times(run: Run) -> Times:
+    return _document(run).get("times", {})
+
+
+def touched(run: Run, begun: Origin | None, now: Times | None = None) -> frozenset[str]:
+    """Name the large files whose time has changed, so that they may have an edit.
+
+    Args:
+        run: a stored run.
+        begun: its origin.
+        now: today's times; by default those of its files that are found from here.
+    """
+    then = _stored_times(run)
+    now = _times_of({*then, *(stored(run) or ())}) if now is None else now
+    now = {k: x for k, x in now.items() if not (begun and k in begun.caches)}
+    if then:  # a file that was moved has kept its time
+        return frozenset(k for k, x in now.items() if x not in then.values())
+    return frozenset(k for k, x in now.items() if begun and x > begun.loading[1])
+
+
 # --- comparing them ---
 
 
@@ -194,6 +244,7 @@ def differences(then: Digests, now: Digests) -> str:
 
 def changed(then: Digests, now: Digests) -> tuple[frozenset[str], frozenset[str]]:
     """Return the files that differ between two records, and the unknown code."""
+    now = {k: x for k, x in now.items() if k in then or not _variables.is_variable(k)}
     single = {*then.values()} ^ {*now.values()}
     names = frozenset(k for k, x in (*then.items(), *now.items()) if x in single)
     names |= {k for k in then.keys() & now.keys() if then[k] != now[k]}
@@ -220,6 +271,11 @@ def _is_unknown(digest: str) -> bool:
 def is_code(name: str) -> bool:
     """Return whether a name in a record is of a module, or of code without a file."""
     return name.endswith(".py") or bool(own_code.own_names(name))
+
+
+def is_data(name: str) -> bool:
+    """Return whether a name in a record is of a file that is no code."""
+    return not (is_code(name) or _variables.is_variable(name))
 
 
 def without_caches(
@@ -264,9 +320,14 @@ def _has_digest(path: str, digest: str) -> bool:
 
 
 def edited(digests: Digests) -> list[str]:
-    """List the files of a record that are found from this folder, and have changed."""
-    files = known(digests)
-    return [k for k, x in files.items() if os.path.isfile(k) and not _has_digest(k, x)]
+    """List the files and variables of a record that are found, and have changed."""
+
+    def has_changed(name: str, digest: str) -> bool:
+        if _variables.is_variable(name):
+            return _variables.digest(name) not in ("", digest)
+        return os.path.isfile(name) and not _has_digest(name, digest)
+
+    return [name for name, x in known(digests).items() if has_changed(name, x)]
 
 
 def not_reloaded(run: Run) -> list[str]:

@@ -49,6 +49,7 @@ class Verdict:
         parts: those that are known to differ. Rounding keeps a run all the same.
         files: the changed files, unless the program shows that they do not matter.
         unknown: the code that could not be compared in any way.
+        touched: large files that may have an edit between the parts that are compared.
         event: another cause, such as a change of the precision or of its ancestor.
         obstacle: why the program could not decide, if it has the user's code.
         can_be_kept: whether ``--reuse`` can continue it although it is outdated.
@@ -59,6 +60,7 @@ class Verdict:
     parts: tuple[Part, ...] = ()
     files: frozenset[str] = frozenset()
     unknown: frozenset[str] = frozenset()
+    touched: frozenset[str] = frozenset()
     event: str = ""
     obstacle: str = ""
     can_be_kept: bool = True
@@ -66,7 +68,7 @@ class Verdict:
     @property
     def is_same(self) -> bool:
         """Whether nothing speaks against the run."""
-        return not (self.is_outdated or self.parts or self.unknown)
+        return not (self.is_outdated or self.parts or self.unknown or self.touched)
 
     @property
     def is_certain(self) -> bool:
@@ -92,6 +94,8 @@ class Verdict:
         if self.is_certain:
             changed = sources.listed(self.files) or self.named_parts
             return self.event or f"{changed} changed"
+        if self.touched:
+            return f"{sources.listed(self.touched)} {sources.TOUCHED}"
         return f"{sources.listed(self.unknown)} {sources.UNCERTAIN}"
 
 
@@ -126,6 +130,11 @@ class Present:
     def files(self) -> Digests:
         """The digests of the user's code and files."""
         return sources.current(self.run, self.task)
+
+    @functools.cached_property
+    def times(self) -> sources.Times:
+        """When those files were written that are too large to be digested whole."""
+        return sources.current_times(self.run, self.task)
 
     @property
     def precision(self) -> dict[str, str]:
@@ -258,7 +267,19 @@ def _compare(run: Run, begun: Origin | None, then: Digests, now: Present) -> Ver
         is_open = not verdict.is_outdated
         verdict = dataclasses.replace(verdict, parts=("data",), is_open=is_open)
     has_program = then and own_code.has_own_code(run.identity)
-    return _by_program(run, now, verdict) if has_program else verdict
+    verdict = _by_program(run, now, verdict) if has_program else verdict
+    if not then or verdict.is_outdated or verdict.is_open:
+        return verdict
+    if (touched := sources.touched(run, begun, now.times)) and not _is_seen(run, now):
+        return dataclasses.replace(verdict, is_open=True, touched=touched)
+    return verdict
+
+
+def _is_seen(run: Run, now: Present) -> bool:
+    """Return whether the program and the data show all that a run takes from files."""
+    trace = now.trace
+    is_whole = isinstance(trace, Trace) and not (trace.is_sampled or trace.opaque)
+    return is_whole and bool(sources.traces(run))
 
 
 def files_to_compare(

@@ -12,6 +12,7 @@ from bagua_jax.experiments._config import (
     ExperimentConfig,
     OptimizerConfig,
     Run,
+    variables,
 )
 from bagua_jax.experiments._config import arguments as _arguments
 from bagua_jax.experiments._config import secrets as _secrets
@@ -142,6 +143,11 @@ def written_out(algorithm: AlgorithmConfig, config: ExperimentConfig) -> Run:
 
     It raises the same errors as :func:`resolve`, but does not build the transform.
     """
+    return as_stored(variables.filled_entry(algorithm), variables.filled(config))
+
+
+def as_stored(algorithm: AlgorithmConfig, config: ExperimentConfig) -> Run:
+    """Call :func:`written_out` for a stored run, which never gets today's variables."""
     if own_fields.of(algorithm):
         config = own_fields.alone(algorithm, config)
         (algorithm,) = config.algorithms

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from bagua_jax import network
-from bagua_jax.experiments._config import Conditions
+from bagua_jax.experiments._config import Conditions, paths
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 from bagua_jax.network import _rates
 from bagua_jax.network.presets import _is_preset
@@ -44,6 +44,7 @@ def network_of(
         ConfigError: if there is no such network, or the file is not valid for this
             number of workers.
     """
+    name = paths.expand(name)
     if not _is_preset(name) and not Path(name).is_file():
         what = "network (and no file of this name)"
         # A similar preset may be 1,000 times as fast, unless it completes the unit.
@@ -53,7 +54,7 @@ def network_of(
                 "may also be MB/s, and decimals follow a point, as in 2.5gbit."
             )
         error = unknown(flag, name, network.PRESETS, what)
-        raise ConfigError(f"{error} It may also be {_rates.FORMS}.")
+        raise ConfigError(f"{error} It may also be {_rates.FORMS}.{paths.unset(name)}")
     try:
         found = network.load(name, workers, per_node=per_node, ports=ports, gpu=gpu)
     except ValueError as error:

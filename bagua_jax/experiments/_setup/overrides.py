@@ -5,7 +5,6 @@ as a mapping or as a call, and a path reaches into both.
 """
 
 import inspect
-import json
 import math
 import typing
 from collections.abc import Iterable, Mapping
@@ -16,7 +15,11 @@ from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments._config import ExperimentConfig
 from bagua_jax.experiments._config.experiment import BATCHES, LENGTHS
 from bagua_jax.experiments._config.files import dump_to_run
-from bagua_jax.experiments._config.strict_yaml import read_call_text
+from bagua_jax.experiments._config.strict_yaml import (
+    nested,
+    read_call_text,
+    with_arguments,
+)
 from bagua_jax.experiments._setup import formulas
 from bagua_jax.experiments.config.messages import ConfigError, unknown
 
@@ -205,7 +208,7 @@ def _merged(old: Any, kind: str, keys: list[str], value: Any, path: str) -> Any:
             old = _merged(old, kind, [str(key)], part, path)
         return old
     key, *rest = keys
-    section = read_call_text(old) if isinstance(old, str) and kind in _SECTIONS else old
+    section = _as_mapping(old) if kind in _SECTIONS else old
     if key == "name" and kind in _SECTIONS:
         return _renamed(old, kind, value, path)
     section = {} if section is None else section
@@ -232,8 +235,17 @@ def _merged(old: Any, kind: str, keys: list[str], value: Any, path: str) -> Any:
         value = _typed(value, (fields | _parameters(kind, section)).get(key), path)
     is_nested_call = kind == "compressor" and rest
     inner = _merged(inner, kind if is_nested_call else below, rest, value, path)
-    section = section | {place: inner}
-    return _call_text(section) if isinstance(old, str) else section
+    if isinstance(old, str) and "name" in section:
+        return with_arguments(old, {place: inner}, is_plain=read_call_text)
+    return section | {place: inner}
+
+
+def _as_mapping(written: Any) -> Any:
+    """Return a call as a mapping, and ``None`` for another text; other values stay."""
+    if not isinstance(written, str):
+        return written
+    call = read_call_text(written)
+    return call and call.as_mapping()
 
 
 def is_schedule(rate: object) -> bool:
@@ -265,11 +277,12 @@ def _kind_of(key: str, kind: str, section: Mapping[Any, Any]) -> str:
 
 def _by_name(kind: str, written: Any) -> dict[Any, Any]:
     """Return a section as a mapping, with names for the arguments of a call."""
-    section = read_call_text(written) if isinstance(written, str) else written
+    section = _as_mapping(written)
     if not isinstance(section, dict):
         return {}
     positions = dict(enumerate(_parameters(kind, section)))
-    return {positions.get(key, key): value for key, value in section.items()}
+    by_position = {positions.get(k, k): x for k, x in section.items() if type(k) is int}
+    return {k: x for k, x in section.items() if type(k) is not int} | nested(by_position)
 
 
 def _renamed(old: Any, kind: str, name: Any, path: str) -> Any:
@@ -342,22 +355,3 @@ def _typed(value: Drawn, parameter: inspect.Parameter | None, path: str) -> floa
             f"{path}: must be a whole number, but there is none from {low} to {high}."
         )
     return min(max(round(value), math.ceil(low)), math.floor(high))
-
-
-def _call_text(call: Mapping[Any, Any]) -> str:
-    """Write a call as people do.
-
-    >>> _call_text({"name": "randk", 0: 0.1, "mask": "private"})
-    'randk(0.1, mask=private)'
-    """
-
-    def write(value: Any) -> str:
-        is_plain = isinstance(value, str) and read_call_text(value)
-        return value if is_plain else json.dumps(value, ensure_ascii=False)
-
-    parts = [
-        write(value) if isinstance(key, int) else f"{key}={write(value)}"
-        for key, value in call.items()
-        if key != "name"
-    ]
-    return f"{call['name']}({', '.join(parts)})"

@@ -12,6 +12,7 @@ from typing import Any
 from bagua_jax.experiments._config import OptimizerConfig, Run, check_value
 from bagua_jax.experiments._config import arguments as _arguments
 from bagua_jax.experiments._config.methods import optimizer_to_dict
+from bagua_jax.experiments._config.strict_yaml import Call
 from bagua_jax.experiments._setup import building, optimizers
 
 Place = tuple[str, ...]
@@ -98,7 +99,7 @@ def _optimizer(value: Any) -> OptimizerConfig:
 
 def _schedule(value: Any) -> dict[str, Any]:
     function, _, given, _ = optimizers._read_schedule(value, "learning_rate")
-    return {"name": function} | given
+    return Call(function, given).as_mapping()
 
 
 def with_inputs(run: Run, numbers: Mapping[Place, Any]) -> Run:

@@ -7,6 +7,7 @@ A stored run has all its arguments, also those whose defaults have changed since
 import contextlib
 import dataclasses
 import json
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments._config import Run, waiting
 from bagua_jax.experiments._config import arguments as _arguments
 from bagua_jax.experiments._config.methods import WaitingAlgorithm
-from bagua_jax.experiments._config.strict_yaml import read_call_text
+from bagua_jax.experiments._config.strict_yaml import Call, read_call_text
 from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments.config.messages import ConfigError
 
@@ -37,7 +38,7 @@ def read(path: Path) -> Run:
     try:
         own = written.optimizer if catalog.uses_optimizer(written.algorithm) else None
         algorithm = dataclasses.replace(written.algorithm, optimizer=own)
-        return catalog.written_out(algorithm, config)
+        return catalog.as_stored(algorithm, config)
     except ConfigError:
         return _with_its_wait(written)
 
@@ -73,15 +74,21 @@ def _is_equal(a: Any, b: Any) -> bool:
         return a.keys() == b.keys() and all(_is_equal(a[k], b[k]) for k in a)
     if isinstance(a, str) and isinstance(b, str) and a[-1:] == b[-1:] == ")":
         with contextlib.suppress(ConfigError):
-            call = read_call_text(a)
-            return call is not None and _is_equal(call, read_call_text(b))
+            first, second = read_call_text(a), read_call_text(b)
+            if first and second and _truth_words(a) == _truth_words(b):
+                return _is_equal(first.as_mapping(), second.as_mapping())
     return False
+
+
+def _truth_words(call: str) -> list[str]:
+    """List the words that YAML reads as truth values, although they may be names."""
+    return sorted(re.findall(r"\b(?:on|off|yes|no)\b", call.lower()))
 
 
 def earlier(run: Run, folder: Path) -> list[Run]:
     """List what a run's config meant when the run in a folder began, if it differs."""
     arguments = _arguments.of(run.algorithm.arguments)
-    entry = {"name": run.algorithm.name, **arguments}
+    entry = Call(run.algorithm.name, arguments).as_mapping()
     config = {**run.identity, "algorithms": [entry]}
     unset = arguments.keys() - arguments.given
     found = []

@@ -122,18 +122,21 @@ def _parts(key: str, value: Any) -> dict[str, Any]:
         call = None
     if call is None:
         return {"name": value}
-    defaults = _defaults(kind, call)
+    section = call.as_mapping()
+    defaults = _defaults(kind, section)
     positions = dict(enumerate(defaults))
     parts = {
         positions.get(at, f"argument_{at + 1}") if isinstance(at, int) else at: given
-        for at, given in call.items()
+        for at, given in call.arguments.items()
     }
     if kind != "learning_rate":  # a run stores the values of that field's formulas
-        parts |= _fractions(kind, call, parts)
+        parts |= _fractions(kind, section, parts)
     for name, default in defaults.items():
         if isinstance(default, int | float | str):
             parts.setdefault(name, default)
-    return parts
+    if "name" in parts:
+        parts["argument_name"] = parts.pop("name")
+    return {"name": call.name} | parts
 
 
 def _fractions(

@@ -42,7 +42,7 @@ import jax
 
 from bagua_jax._internal.system import redaction
 from bagua_jax.experiments._config import names, paths
-from bagua_jax.experiments._config.strict_yaml import read_call_text
+from bagua_jax.experiments._config.strict_yaml import Call, read_call_text
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     RunError,
@@ -188,12 +188,12 @@ def _find(name: str) -> tuple[str, object, dict[str, object]]:
     return bare, found, given
 
 
-def _read_name(name: str) -> tuple[str, dict[Any, Any]]:
+def _read_name(name: str) -> Call:
     """Return the name of a task's function, and its arguments."""
     if name.lower().endswith(_TABLE_SUFFIXES):
-        return "table", {"path": name}
+        return Call("table", {"path": name})
     call = read_call_text(name) if name.endswith(")") else None
-    return (name, {}) if call is None else (call.pop("name"), call)
+    return call or Call(name, {})
 
 
 def _untraced(task: Task) -> Task:

@@ -10,7 +10,7 @@ from bagua_jax._internal.system import local_folders
 from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments._cli.shared import task_flags
 from bagua_jax.experiments._cli.shared.base import complain
-from bagua_jax.experiments._config import ExperimentConfig, claims
+from bagua_jax.experiments._config import ExperimentConfig, claims, variables
 from bagua_jax.experiments._config import paths as _paths
 from bagua_jax.experiments._config import secrets as _secrets
 from bagua_jax.experiments._config.experiment import (
@@ -44,6 +44,7 @@ def further_mistakes(config: ExperimentConfig) -> None:
     from bagua_jax.experiments import tasks  # these import jax
     from bagua_jax.experiments._setup import catalog
 
+    config = variables.filled(config)
     with together() as noted:
         with noted:
             _secrets.refuse(config)
@@ -57,6 +58,7 @@ def defaults(
     command: str, config: ExperimentConfig, paths: Set[str]
 ) -> ExperimentConfig:
     """Return the config in which a command replaces the fields at ``paths``."""
+    config = variables.filled(config)  # so that flags and grids reach into their values
     claims.check(map(claims.parse, config.claims), config)
     config = _in_unit_of(paths - {"seconds"} if command == "async" else paths, config)
     config = with_batches_unset(config, paths)
@@ -102,6 +104,7 @@ def completed(
     config = dataclasses.replace(
         config, task=task, algorithms=algorithms, optimizer=optimizer
     )
+    config = variables.filled(config)
     _paths.require_set(config.output)
     if command != "wire":  # which opens no folder
         for name in "output", "resume_from", "start_from":

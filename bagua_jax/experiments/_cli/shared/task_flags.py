@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 
 from bagua_jax.experiments._config import ExperimentConfig, names
-from bagua_jax.experiments._config.strict_yaml import read_call_text, split_at_commas
+from bagua_jax.experiments._config.strict_yaml import join_call, split_call
 from bagua_jax.experiments._setup import overrides
 from bagua_jax.experiments.config.messages import ConfigError
 
@@ -43,21 +43,16 @@ def applied(task: str, arguments: Mapping[str, str]) -> str:
     """
     if not arguments:
         return task
-    call = read_call_text(task)
-    if call is None:  # the path of a table
+    if (call := split_call(task)) is None:  # the path of a table
         return applied("table", {"path": task, **arguments})
-    name = call.pop("name")
-    texts = split_at_commas(task.strip().partition("(")[2][:-1])
-    parts = dict(zip(call, map(str.strip, texts), strict=False))
-    positions = _parameters(name) if 0 in call else []
+    name, texts = call
+    positions = _parameters(name) if 0 in texts else []
     for key, value in arguments.items():
         is_plain = (_PLAIN_PATH if key == "path" else _PLAIN_VALUE).fullmatch(value)
-        text = value if is_plain else json.dumps(value, ensure_ascii=False)
-        if key in positions and positions.index(key) in parts:
-            parts[positions.index(key)] = text
-        else:
-            parts[key] = f"{key}={text}"
-    return f"{name}({', '.join(parts.values())})"
+        is_by_position = key in positions and positions.index(key) in texts
+        place = positions.index(key) if is_by_position else key
+        texts[place] = value if is_plain else json.dumps(value, ensure_ascii=False)
+    return join_call(name, texts)
 
 
 def as_typed(value: object) -> str:
@@ -72,7 +67,7 @@ def expand(config: ExperimentConfig, point: Mapping[str, object]) -> ExperimentC
     config = overrides.expand(config, others)
     for path in of_task:
         name = path.removeprefix("task.")
-        if name == "name":
+        if name == "name" and not _parameter(config.task, name):
             raise ConfigError(f"{path}: list whole tasks, as in task=digits,mnist5k.")
         value = point[path]
         if isinstance(value, overrides.Drawn):

@@ -21,7 +21,6 @@ import optax
 
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import Conditions, names, paths
-from bagua_jax.experiments._config.strict_yaml import read_call_text
 from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._setup.data import precision
 from bagua_jax.experiments._setup.data.split_seed import seed_of
@@ -146,7 +145,7 @@ def size_of(config: Conditions) -> int:
 
 def source_of(config: Conditions) -> tuple[Any, ...]:
     """Return a key that changes with a config's task, or with its files."""
-    arguments = map(paths.expand, (read_call_text(config.task) or {}).values())
+    arguments = map(paths.expand, tasks._read_name(config.task).arguments.values())
     files = [os.stat(x) for x in arguments if isinstance(x, str) and os.path.isfile(x)]
     versions = tuple((x.st_ino, x.st_size, x.st_mtime_ns) for x in files)
     return config.task, os.getcwd(), versions, seed_of(config)

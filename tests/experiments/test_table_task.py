@@ -179,7 +179,9 @@ def test_a_bad_cell_or_column_is_named(text, message, file):
 def test_rows_that_lack_a_value_are_dropped_on_request(file):
     clean = read_samples(file(CLEAN))
     path = file(with_row("NA,1,0\n1,,1\n1,2,?"))
-    with pytest.raises(ConfigError, match=r"3 of 63 rows .*missing=drop\)\.$"):
+    with pytest.raises(
+        ConfigError, match=r"3 of 63 rows .*missing=fill\).*missing=drop"
+    ):
         tasks.load(path)
     assert "of 60 rows" in tasks.load(f"table(path={path}, missing=drop)").title
     found = read_samples(path, missing="drop")
@@ -225,7 +227,7 @@ def test_following_each_advice_in_turn_loads_a_table(file):
         with pytest.raises(ConfigError) as refusal:
             tasks.load(name)
         (name,) = re.findall(r"table\(.*\)", str(refusal.value))
-    assert "3 features of 59 rows" in tasks.load(name).title
+    assert "3 features of 60 rows" in tasks.load(name).title
     assert "label=kind" in name and "hidden=3" in name
 
 

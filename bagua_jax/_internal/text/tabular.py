@@ -60,6 +60,7 @@ _COMMENT = re.compile(r"\s*#(?!([A-Z]+(/0)?[!?]|N/A|NV|#{3,})\s*[,;\t|])")
 # The line below the header of a table in Markdown, or a border of one drawn in text.
 _RULE = re.compile(r"(?=.*[|+])(?=.*(--|:-|-:))[-|+:= \t]+")
 _DECIMAL_POINT = re.compile(r"[-+]?(0?\.\d+|\d+\.(\d{1,2}|\d{4,}))")
+_FEW_LINES = 5  # too few to show the separator
 _MAX_CHARS = 60  # maximum length of a number with its unit
 
 
@@ -83,11 +84,14 @@ class Rows(NamedTuple):
             left out.
         lines: line numbers in the file, one for each row.
         title: text above the table, and comments.
+        skipped: line number and kind of each line of the title: ``comment``, ``title``,
+            ``note`` below the table, or ``row of units``.
     """
 
     cells: list[list[str]]
     lines: list[int]
     title: str
+    skipped: Sequence[tuple[int, str]] = ()
 
 
 class Matrix(NamedTuple):
@@ -131,7 +135,7 @@ def read_text(path: str | Path) -> str:
     return decoding.text_of(raw, path)
 
 
-def read_rows(text: str, path: str | Path) -> Rows:
+def read_rows(text: str, path: str | Path, *, has_samples: bool = False) -> Rows:
     r"""Split a table into cells, and detect the separator.
 
     Rows above or below the table with text in one cell only belong to its title, as do
@@ -140,10 +144,13 @@ def read_rows(text: str, path: str | Path) -> Rows:
     Args:
         text: content of the file.
         path: path of the file, for errors.
+        has_samples: whether each row is a sample, whose first cell may be any name. A
+            line with the cells of the others is then a row, also after ``#``. In a
+            list of edges, such a line is an edge that was commented out.
 
     Raises:
-        ValueError: if no separator gives rows of equal length; the message names the
-            line.
+        ValueError: if no separator gives rows of equal length, or a quote is not
+            closed; the message names the line.
 
     Example:
         >>> rows = read_rows("Latency (ms)\n\n;a;b\na;;3,5\nb;3,5;\n", "lab.csv")
@@ -158,33 +165,103 @@ def read_rows(text: str, path: str | Path) -> Rows:
         chosen, lines[0] = found[1], ""
     if is_markdown(text):
         chosen, lines = "|", [*map(_without_markdown, lines)]
-    notes = [line.lstrip("# ") for line in lines if _COMMENT.match(line)]
-    lines = ["" if _COMMENT.match(line) else line for line in lines]
-    separator = chosen or _find_separator([line for line in lines if line.strip()][:50])
+    comments = {at for at, line in enumerate(lines, 1) if _COMMENT.match(line)}
+    filled = {at: line for at, line in enumerate(lines, 1) if line.strip()}
+    plain = [line for at, line in filled.items() if at not in comments]
+    if has_samples and len(plain) < _FEW_LINES:  # all names may begin with #
+        plain = [*filled.values()]
+    separator = chosen or _find_separator(plain[:50])
+    if has_samples and comments:
+        comments = _true_comments(lines, comments, separator, path)
+    notes = [lines[at - 1].lstrip("# ") for at in sorted(comments)]
+    lines = ["" if at in comments else line for at, line in enumerate(lines, 1)]
     if separator == " ":
         split = _split_at_blanks(lines)
     else:
-        reader = csv.reader(
-            io.StringIO("\n".join(lines)),
-            delimiter=separator,
-            skipinitialspace=True,
-        )
-        split = [(reader.line_num, [cell.strip() for cell in row]) for row in reader]
+        records = _records(lines, separator, path)
+        split = [(last, row) for _, last, row in records]
+        for first, last, _ in records if has_samples else ():
+            if last > first and _are_rows(lines[first - 1 : last], separator):
+                raise _open_quote(path, first)
     split = [(at, row) for at, row in split if any(row)]
     if not split:
         raise ValueError(f"{path}: is empty.")
-    widths = [max(i for i, cell in enumerate(row, 1) if cell) for _, row in split]
+    widths = [_width(row) for _, row in split]
     num_columns = max(widths)
     first = next((i for i, width in enumerate(widths) if width > 1), 0)
     last = len(split)
     while last - 1 > first and num_columns > 2 and _is_note(split[last - 1][1]):
         last -= 1
     titles = [" ".join(row).strip() for _, row in [*split[:first], *split[last:]]]
+    skipped = [(at, "comment") for at in comments]
+    skipped += [(at, "title") for at, _ in split[:first]]
+    skipped += [(at, "note") for at, _ in split[last:]]
     split = split[first:last]
     if len(split) > 1 and _is_unit_row(split[0][1], split[1][1]):
-        titles.append(" ".join(split.pop(1)[1]))
+        at, units = split.pop(1)
+        titles.append(" ".join(units))
+        skipped.append((at, "row of units"))
     kept = [(row + [""] * num_columns)[:num_columns] for _, row in split]
-    return Rows(kept, [at for at, _ in split], "\n".join([*titles, *notes]))
+    title = "\n".join([*titles, *notes])
+    return Rows(kept, [at for at, _ in split], title, sorted(skipped))
+
+
+def _width(row: Sequence[str]) -> int:
+    """Count the cells of a row up to its last filled one."""
+    return max((i for i, cell in enumerate(row, 1) if cell), default=0)
+
+
+def _records(
+    lines: Sequence[str], separator: str, path: str | Path
+) -> list[tuple[int, int, list[str]]]:
+    """Return the first line, the last line and the cells of each row."""
+    if separator == " ":
+        return [(at, at, line.split()) for at, line in enumerate(lines, 1)]
+    text = io.StringIO("\n".join(lines))
+    reader = csv.reader(text, delimiter=separator, skipinitialspace=True)
+    records = []
+    first = 1
+    try:
+        for row in reader:
+            records.append((first, reader.line_num, [cell.strip() for cell in row]))
+            first = reader.line_num + 1
+    except csv.Error:  # a cell is longer than the module allows
+        raise _open_quote(path, first) from None
+    return records
+
+
+def _true_comments(
+    lines: Sequence[str], marked: set[int], separator: str, path: str | Path
+) -> set[int]:
+    """Return those lines with ``#`` that are neither a row nor inside of a cell."""
+    rows = {first: row for first, _, row in _records(lines, separator, path)}
+    width = max(
+        (_width(row) for at, row in rows.items() if at not in marked), default=0
+    )
+    if width < 2:
+        width = collections.Counter(map(_width, rows.values())).most_common(1)[0][0]
+
+    def is_row(cells: list[str]) -> bool:
+        is_sentence = separator == " " and cells[0] == "#"
+        return 1 < _width(cells) <= width <= len(cells) and not is_sentence
+
+    return {at for at in marked & rows.keys() if not is_row(rows[at])}
+
+
+def _are_rows(lines: Sequence[str], separator: str) -> bool:
+    """Return whether a later line of one record has numbers where its first one has."""
+    first, *later = (
+        [is_number(cell.strip('" ')) for cell in line.split(separator)]
+        for line in lines
+    )
+    return any(first) and first in later
+
+
+def _open_quote(path: str | Path, line: int) -> ValueError:
+    return ValueError(
+        f"{path}, line {line}: a quote is not closed, so the next rows would be part "
+        'of one cell. Remove the ", or close it.'
+    )
 
 
 def is_markdown(text: str) -> bool:

@@ -2,80 +2,48 @@
 
 import dataclasses
 import inspect
-import json
 import re
-from collections.abc import Mapping
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 import jax
 import numpy as np
 
-from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.products import in_full_precision
-from bagua_jax.experiments._config.strict_yaml import read_yaml
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.tasks import (
     _libsvm_file,
     _networks,
     _supervised,
     _table_columns,
+    _table_gaps,
 )
 from bagua_jax.experiments.tasks._memory import memory_bytes
+from bagua_jax.experiments.tasks._table_call import TableCall, written
 from bagua_jax.experiments.tasks._table_columns import Column
 from bagua_jax.experiments.tasks._table_features import Feature, Samples, standardized
+from bagua_jax.experiments.tasks._table_gaps import MAX_CERTAIN_CLASSES, Rows
 from bagua_jax.experiments.tasks.base import Task, normal_init
 
-_FEW_ROWS = 0.25  # if a column lacks a larger share, leave the column out instead
 _MAX_CATEGORIES = 1_000
 _BYTES_PER_VALUE = 10  # a float32, and the copies of checks and evaluations
-_MAX_CERTAIN_CLASSES = 30  # more distinct integers may be classes or a quantity
 _MIN_NUMBERED_ROWS = 10  # fewer integers may be consecutive by chance
 _ID = re.compile(r"(?i:(^|[^a-z])(id|idx|index|nr|row))$|[a-z]I[Dd]$|^#$")
 
 
-@dataclasses.dataclass(frozen=True)
-class _Call:
-    """The arguments of :func:`table`. Advice that dropped one would go in a circle."""
-
-    arguments: Mapping[str, Any]
-
-    @property
-    def path(self) -> str:
-        return self.arguments["path"]
-
-    def columns(self, argument: Literal["ignore", "keep"]) -> list[str | int]:
-        names = self.arguments[argument]
-        return [*names] if isinstance(names, tuple | list) else [names]
-
-    def written(self, **changes: object) -> str:
-        """Write the call for a config, with some other arguments."""
-        known = inspect.signature(table).parameters
-        parts = [
-            f"{name}={_written(value)}"
-            for name, value in {**self.arguments, **changes}.items()
-            if value != known[name].default
-        ]
-        return f"table({', '.join(parts)})"
-
-
-def _written(value: object) -> str:
-    if isinstance(value, tuple | list):
-        return f"[{', '.join(map(_written, value))}]"
-    text = str(value)
-    is_plain = re.fullmatch(r"[\w./][\w./ -]*", text) and read_yaml(text) == value
-    return text if is_plain else json.dumps(text, ensure_ascii=False)
+_Columns = str | int | tuple[str | int, ...]
 
 
 def table(
     path: str = "",
     label: str | int = "",
-    ignore: str | tuple[str, ...] = (),
+    ignore: _Columns = (),
     predict: Literal["auto", "classes", "numbers"] = "auto",
     hidden: int = 64,
     layers: int = 1,
-    missing: Literal["refuse", "drop"] = "refuse",
-    keep: str | tuple[str, ...] = (),
+    missing: Literal["refuse", "fill", "drop"] = "refuse",
+    keep: _Columns = (),
     clients: str | int = "",
     test: str = "",
 ) -> Task:
@@ -97,8 +65,10 @@ def table(
             distinct integers that repeat are classes, and fractions are numbers.
         hidden: units of each hidden layer.
         layers: number of hidden layers; 0 gives a linear model.
-        missing: what happens to rows that lack a number or the label. In a column of
-            text, an empty cell is a category.
+        missing: what happens to rows that lack a number. With fill they get the median
+            of the training rows. In a column of text, a gap is always a category of its
+            own. Both fill and drop leave out rows without a label or a client, and
+            refuse to lose a whole client or class.
         keep: columns that are features although they number the rows, such as [year].
         clients: the column that names each row's client, for ``sharding: natural``. It
             is no feature. A run then records ``accuracy_client_min`` and ``_p10``; for
@@ -185,10 +155,10 @@ def table(
 def read_samples(
     path: str,
     label: str | int = "",
-    ignore: str | tuple[str, ...] = (),
+    ignore: _Columns = (),
     predict: str = "auto",
     missing: str = "refuse",
-    keep: str | tuple[str, ...] = (),
+    keep: _Columns = (),
     clients: str | int = "",
     test: str = "",
     **sizes: int,
@@ -201,8 +171,9 @@ def read_samples(
     """
     given = {"path": path, "label": label, "ignore": ignore, "predict": predict}
     later = {"missing": missing, "keep": keep, "clients": clients, "test": test}
-    call = _Call({**given, **sizes, **later})
-    columns, lines = _table_columns.read(path)
+    defaults = {k: x.default for k, x in inspect.signature(table).parameters.items()}
+    call = TableCall({**given, **sizes, **later}, defaults)
+    columns, lines, of_lines = _table_columns.read(path)
     names = [column.name for column in columns]
 
     def find(name: str | int, argument: str) -> int:
@@ -221,10 +192,11 @@ def read_samples(
     inputs = [i for i in others if i not in left_out]
     if not inputs:
         raise ValueError(f"{path}: needs a column of features next to the labels.")
-    used = [columns[i] for i in (*inputs, target)]
     owners = [columns[i]._replace(is_text=True) for i in of_clients]
-    used, owners, lines = _complete_rows(used, owners, lines, path, call)
-    arrays = iter(_table_columns.numbers(used, lines, path))
+    rows = Rows(path, [columns[i] for i in inputs], columns[target], owners, lines)
+    rows, of_gaps = _table_gaps.completed(rows, call)
+    used, owners = [*rows.features, rows.label], rows.clients
+    arrays = iter(_table_columns.numbers(used, rows.lines, path))
     features: list[tuple[Column, list[Feature]]] = []
     numbering: list[str] = []
     for column in used[:-1]:
@@ -243,16 +215,19 @@ def read_samples(
         )
     _require_memory(features, call)
     y, classes = _read_labels(used[-1], next(arrays, None), predict, call)
-    remarks = [f"{name} numbers the rows, and is left out" for name in numbering]
+    remarks = [*of_lines, *of_gaps]
+    remarks += [f"{name} numbers the rows, and is left out" for name in numbering]
     remarks += filter(
         None, (_table_columns.merged(column) for column in used if column.is_text)
     )
     flat = [feature for _, own in features for feature in own]
-    samples = Samples(flat, y, used[-1].name, classes, remarks)
+    samples = Samples(flat, y, used[-1].name, classes, remarks, fills=missing == "fill")
     if owners:
         ids = _table_columns.ids(owners)
         remarks = [f"{owners[0].name} names {len({*ids}):,} clients", *remarks]
         remarks += filter(None, map(_table_columns.merged, owners))
+        marks = sorted(filter(_table_columns.MISSING.fullmatch, {*owners[0].cells}))
+        remarks += [f"{quote(mark)} is the name of a client" for mark in marks]
         samples = dataclasses.replace(samples, owners=ids, remarks=remarks)
     if not test:
         return samples
@@ -268,7 +243,7 @@ def _with_test_rows(
     used: list[Column],
     owners: list[Column],
     names: list[str],
-    call: _Call,
+    call: TableCall,
 ) -> Samples:
     """Append the rows of the test file, encoded like those of the training file.
 
@@ -280,7 +255,7 @@ def _with_test_rows(
         call: names the test file.
     """
     path = call.arguments["test"]
-    columns, lines = _table_columns.read(path)
+    columns, lines, of_lines = _table_columns.read(path, keeps_empty=samples.fills)
     found = [_counterpart(x, names, columns, call) for x in (*used, *owners)]
     for column, other in zip(used, found, strict=False):
         if other is None:
@@ -291,11 +266,14 @@ def _with_test_rows(
                 "same header."
             )
     tested = [*filter(None, found)]
-    tested, of_clients, lines = _complete_rows(
-        tested[: len(used)], tested[len(used) :], lines, path, call
-    )
+    *features_there, label = tested[: len(used)]
+    of_clients = [x for x in tested[len(used) :] if any(x.cells)]
+    rows = Rows(path, features_there, label, of_clients, lines)
+    rows, of_gaps = _table_gaps.completed(rows, call)
+    tested, of_clients, lines = [*rows.features, rows.label], rows.clients, rows.lines
     arrays = iter(_table_columns.numbers(tested, lines, path))
     remarks = [f"tested on {len(lines):,} rows of {Path(path).name}"]
+    remarks += [f"there, {remark}" for remark in (*of_lines, *of_gaps)]
     features: list[Feature] = []
     for column, other in zip(used[:-1], tested[:-1], strict=True):
         first = len(features)
@@ -312,8 +290,8 @@ def _with_test_rows(
     ids = _table_columns.ids([*owners, *of_clients])
     if owners and not of_clients:
         remarks.append(f"it lacks {owners[0].name}, so there are no results by client")
-    elif new := {*ids} - {*samples.owners}:
-        remarks.append(f"only it has the clients {quote(sorted(new, key=str))}")
+    elif new := _new_clients(ids[: len(samples.y)], ids[len(samples.y) :], call):
+        remarks.append(f"only it has the clients {quote(new)}")
     return dataclasses.replace(
         samples,
         features=features,
@@ -324,8 +302,25 @@ def _with_test_rows(
     )
 
 
+def _new_clients(
+    trained: Sequence[str | int], tested: Sequence[str | int], call: TableCall
+) -> list[str | int]:
+    """List the clients that only the test file has; refuse other spellings of one."""
+    new = _table_columns.in_order({*tested} - {*trained})
+    untested = {_table_columns.whole_number(str(x)): x for x in {*trained} - {*tested}}
+    for client in new:
+        number = _table_columns.whole_number(str(client))
+        if number is not None and number in untested:
+            raise ValueError(
+                f"{call.arguments['test']}: has the client {quote(client)}, and "
+                f"{call.path} has {quote(untested[number])}. Names are text, so spell "
+                "them alike in both files."
+            )
+    return new
+
+
 def _counterpart(
-    column: Column, names: list[str], others: list[Column], call: _Call
+    column: Column, names: list[str], others: list[Column], call: TableCall
 ) -> Column | None:
     """Find a column of the training file among those of the test file."""
     other_names = [x.name for x in others]
@@ -358,11 +353,15 @@ def _known_categories(column: Column, other: Column) -> tuple[np.ndarray, list[i
 
 
 def _of_new_categories(
-    column: Column, rows: list[int], lines: list[int], call: _Call
+    column: Column, rows: list[int], lines: list[int], call: TableCall
 ) -> str:
     """Say that some test rows have none of the categories; refuse it for most rows."""
     cell = quote(column.cells[rows[0]])
-    if 2 * len(rows) > len(lines):
+    gaps = sum(
+        bool(_table_columns.MISSING.fullmatch(column.cells[row])) for row in rows
+    )
+    accepted = gaps if call.arguments["missing"] == "fill" else 0
+    if 2 * (len(rows) - accepted) > len(lines):
         raise ValueError(
             f"{call.arguments['test']}, line {lines[rows[0]]}, column "
             f"{quote(column.name)}: {len(rows):,} of {len(lines):,} rows have a "
@@ -379,7 +378,7 @@ def _test_labels(
     other: Column,
     values: np.ndarray | None,
     lines: list[int],
-    call: _Call,
+    call: TableCall,
 ) -> np.ndarray:
     """Return the test file's labels, with the classes of the training file."""
     if values is None:
@@ -403,7 +402,9 @@ def _test_labels(
 # --- both files ---
 
 
-def _require_memory(features: list[tuple[Column, list[Feature]]], call: _Call) -> None:
+def _require_memory(
+    features: list[tuple[Column, list[Feature]]], call: TableCall
+) -> None:
     columns = [column for column, _ in features]
     counts = [len(own) for _, own in features]
     rows = len(columns[0].cells)
@@ -414,57 +415,8 @@ def _require_memory(features: list[tuple[Column, list[Feature]]], call: _Call) -
             f"{call.path}: {rows:,} rows of {sum(counts):,} features need "
             f"{needed / 1e9:.3g} GB, and the memory has {memory / 1e9:.3g} GB. "
             f"{quote(widest.name)} gives {max(counts):,} of them, one for each "
-            f"category. {_leave_out(widest, call)}"
+            f"category. {call.leave_out(widest.name)}"
         )
-
-
-def _complete_rows(
-    columns: list[Column],
-    owners: list[Column],
-    lines: list[int],
-    path: str,
-    call: _Call,
-) -> tuple[list[Column], list[Column], list[int]]:
-    """Drop or refuse the rows that lack a value; the last column holds the labels."""
-    missing = call.arguments["missing"]
-    is_missing = _table_columns.MISSING.fullmatch
-    required = [
-        column
-        for column in columns
-        # In other columns, "?" or "-" is a category.
-        if not column.is_text or (column is columns[-1] and "+" not in column.cells)
-    ]
-    if missing not in ("refuse", "drop"):
-        raise ValueError(f"missing must be refuse or drop; got {quote(missing)}.")
-    gaps = [
-        (column, [k for k, cell in enumerate(column.cells) if is_missing(cell)])
-        for column in (*required, *owners)
-    ]
-    if not (lacking := {row for _, rows in gaps for row in rows}):
-        return columns, owners, lines
-    kept = [row for row in range(len(lines)) if row not in lacking]
-    count = f"{len(lacking):,} of {len(lines):,} rows lack a value"
-    worst, most = max(gaps, key=lambda gap: len(gap[1]))
-    hint = ""
-    if worst in columns[:-1] and len(most) > _FEW_ROWS * len(lines):
-        hint = f" {quote(worst.name)} lacks {len(most):,}. {_leave_out(worst, call)}"
-    if len(kept) < _table_columns.MIN_ROWS and missing == "drop":
-        raise ValueError(f"{path}: {count}, and too few remain.{hint}")
-    if missing == "refuse":
-        column, (row, *_) = next(gap for gap in gaps if gap[1])
-        raise ValueError(
-            f"{path}, line {lines[row]}, column {quote(column.name)}: has no value "
-            f"({quote(column.cells[row])}). {count}: fill them, or drop them with "
-            f"{call.written(missing='drop')}.{hint}"
-        )
-    if hint:
-        warn(f"{path}: {count}, and are dropped.{hint}")
-
-    def complete(column: Column) -> Column:
-        return column._replace(cells=[column.cells[row] for row in kept])
-
-    lines = [lines[row] for row in kept]
-    return [*map(complete, columns)], [*map(complete, owners)], lines
 
 
 def _categories(column: Column, path: str, cure: str) -> tuple[np.ndarray, list[str]]:
@@ -485,17 +437,18 @@ def _categories(column: Column, path: str, cure: str) -> tuple[np.ndarray, list[
     return indices, [column.spellings.get(first[x], first[x]) for x in index]
 
 
-def _one_hot(column: Column, call: _Call) -> list[Feature]:
-    indices, names = _categories(column, call.path, _leave_out(column, call))
+def _one_hot(column: Column, call: TableCall) -> list[Feature]:
+    indices, names = _categories(column, call.path, call.leave_out(column.name))
     return [Feature(f"{column.name}={x}", indices, i) for i, x in enumerate(names)]
 
 
-def _numbers_rows(column: Column, values: np.ndarray, call: _Call) -> bool:
+def _numbers_rows(column: Column, values: np.ndarray, call: TableCall) -> bool:
     """Return whether a column holds the numbers of the rows, in any order, with gaps.
 
     Raises:
         ValueError: if it may as well be a quantity by which the rows are sorted.
     """
+    values = values[~np.isnan(values)]
     distinct = np.unique(values)
     if len(distinct) < _MIN_NUMBERED_ROWS or (distinct % 1).any():
         return False
@@ -513,19 +466,14 @@ def _numbers_rows(column: Column, values: np.ndarray, call: _Call) -> bool:
         raise ValueError(
             f"{call.path}, column {quote(column.name)}: its whole numbers are sorted "
             "and all differ, so they may number the rows, and give the label away. "
-            f"{_leave_out(column, call)} If it is a feature, add "
-            f"keep={_written([*call.columns('keep'), column.name])} instead."
+            f"{call.leave_out(column.name)} If it is a feature, add "
+            f"keep={written([*call.columns('keep'), column.name])} instead."
         )
     return False
 
 
-def _leave_out(column: Column, call: _Call) -> str:
-    ignore = [*call.columns("ignore"), column.name]
-    return f"Leave the column out: {call.written(ignore=ignore)}."
-
-
 def _read_labels(
-    column: Column, values: np.ndarray | None, predict: str, call: _Call
+    column: Column, values: np.ndarray | None, predict: str, call: TableCall
 ) -> tuple[np.ndarray, list[str]]:
     """Return classes from 0 and their names; or numbers, and no names."""
     where = f"{call.path}, column {quote(column.name)}"
@@ -537,7 +485,7 @@ def _read_labels(
     else:
         distinct, y = np.unique(values, return_inverse=True)
         is_whole = bool((distinct == distinct.round()).all())
-        most = min(_MAX_CERTAIN_CLASSES, max(2, len(values) // 2))  # classes repeat
+        most = min(MAX_CERTAIN_CLASSES, max(2, len(values) // 2))  # classes repeat
         if predict == "auto" and is_whole and len(distinct) > most:
             raise ValueError(
                 f"{where}: its {len(distinct):,} different integers may be classes or "

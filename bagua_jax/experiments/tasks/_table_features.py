@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from bagua_jax.experiments.tasks import _owners, _supervised
+from bagua_jax.experiments.tasks import _owners, _supervised, _table_columns
 from bagua_jax.experiments.tasks.data import Data
 
 _BLOCK = 16  # features that exist in float64 at the same time
@@ -21,7 +21,7 @@ class Feature:
 
     Attributes:
         name: ``column``, or ``column=category``.
-        values: [N] numbers, or the indices of the column's categories.
+        values: [N] numbers with NaN for gaps, or the indices of the categories.
         category: the index at which the feature is 1, and otherwise 0.
     """
 
@@ -43,6 +43,7 @@ class Samples:
         owners: the client of each row, if the table names it; or only of the rows of
             the training file.
         tested: the number of last rows, which are those of a test file.
+        fills: whether gaps get the median of the training rows.
     """
 
     features: list[Feature]
@@ -50,8 +51,9 @@ class Samples:
     label: str
     classes: list[str]
     remarks: list[str]
-    owners: Sequence[_owners.Name] = ()
+    owners: Sequence[str | int] = ()
     tested: int = 0
+    fills: bool = False
 
     @property
     def x(self) -> np.ndarray:
@@ -87,10 +89,13 @@ def standardized(samples: Samples, test_share: float, seed: int) -> Data:
     count = len(samples.features)
     for part in parts:
         part["x"] = np.empty((len(part["y"]), count), np.float32)
-    mean, scale = np.empty((2, count))
+    mean, scale, median = np.empty((3, count))
     for indices in np.array_split(np.arange(count), -(-count // _BLOCK)):
         block = slice(indices[0], indices[-1] + 1)
         x = _dense(samples.features[block])
+        if samples.fills:
+            median[block] = _medians(x[rows[0]], samples.features[block])
+            x = np.where(np.isnan(x), median[block], x)
         mean[block], scale[block] = _moments(x[rows[0]])
         for part, chosen in zip(parts, rows, strict=True):
             part["x"][:, block] = (x[chosen] - mean[block]) / scale[block]
@@ -100,6 +105,8 @@ def standardized(samples: Samples, test_share: float, seed: int) -> Data:
         "scale": scale.tolist(),
         "label": samples.label,
     }
+    if samples.fills:
+        encoding["median"] = median.tolist()
     if samples.classes:
         return with_encoding(data, encoding | {"classes": samples.classes})
     mean, scale = _moments(data.train["y"])
@@ -113,7 +120,8 @@ def _split(samples: Samples, test_share: float, seed: int) -> Data:
     """Return data whose ``x`` are the numbers of the rows."""
     rows = np.arange(len(samples.y))
     end = len(rows) - samples.tested
-    owners, names = _owners.numbered(samples.owners[:end])
+    trained, tested = samples.owners[:end], samples.owners[end:]
+    owners, names = _owners.numbered(trained, _table_columns.in_order(trained))
     if not samples.tested:
         owners = owners if names else None
         return _supervised.split(rows, samples.y, test_share, seed, owners, names)
@@ -121,7 +129,8 @@ def _split(samples: Samples, test_share: float, seed: int) -> Data:
     data = Data(train, _supervised.groups(train["y"]), test)
     if not names:
         return data
-    of_test, names = _owners.numbered(samples.owners[end:], names)
+    new = _table_columns.in_order({*tested}.difference(trained))
+    of_test, names = _owners.numbered(tested, [*names, *new])
     clients = _owners.Clients(names, of_test, are_given=True) if of_test.size else None
     return _owners.with_owners(data, owners, clients)
 
@@ -131,6 +140,16 @@ def _dense(features: list[Feature]) -> np.ndarray:
         x.values if x.category is None else x.values == x.category for x in features
     ]
     return np.stack(columns, 1).astype(np.float64, copy=False)
+
+
+def _medians(x: np.ndarray, features: list[Feature]) -> np.ndarray:
+    """Return the median of the numbers in each column of the training rows."""
+    for index in np.flatnonzero(np.isnan(x).all(0)):
+        raise ValueError(
+            f"no training row has a number for {features[index].name}, so it has no "
+            "median. Leave the column out with ignore="
+        )
+    return np.nanmedian(x, axis=0)
 
 
 def _moments(x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

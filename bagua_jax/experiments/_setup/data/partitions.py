@@ -1,15 +1,16 @@
 """Partition the training samples among the clients."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from bagua_jax._internal.warning import warn
+from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import Conditions, names, sharding
 from bagua_jax.experiments._setup.data import inputs
-from bagua_jax.experiments.config.messages import ConfigError, describe_exception
-from bagua_jax.experiments.tasks._owners import owners_of
+from bagua_jax.experiments.config.messages import ConfigError, describe_exception, quote
+from bagua_jax.experiments.tasks._owners import clients_of, owners_of
 from bagua_jax.experiments.tasks.data import Data, generator, shard
 
 _LEAST_SAMPLES = 10  # NIID-Bench draws again until every client has this many
@@ -49,6 +50,18 @@ def split(run: Conditions, data: Data) -> list[np.ndarray]:
     return [*shard(labels, n, "iid" if rule == "balanced" else run.sharding, run.seed)]
 
 
+def title_of(runs: Sequence[Conditions]) -> str:
+    """Return the title of some runs' task; that of a table counts each unused row."""
+    title = inputs.task_of(runs[0]).title
+    if tasks._read_name(runs[0].task).name != "table":
+        return title
+    rows = len(inputs.data_of(runs[0]).labels)
+    equal = {x.workers for x in runs if sharding.read(x.sharding)[0] in sharding.EQUAL}
+    for n in sorted(n for n in equal if rows % n):
+        title += f"; {n:,} equal parts leave out {rows % n:,} of {rows:,} training rows"
+    return title
+
+
 def can_pool(config: Conditions) -> bool:
     """Return whether a single worker gets as much of the data as all workers do."""
 
@@ -83,9 +96,11 @@ def _by_owner(data: Data, n: int) -> list[np.ndarray]:
             "Give clients= to table or from_model, or write sharding: module:function."
         )
     if len(parts := _grouped(owners)) != n:
+        clients = clients_of(data)
+        named = f" They are {quote(clients.names[: len(parts)])}." if clients else ""
         raise ConfigError(
             f"workers: with sharding: natural it is the number of the data's clients; "
-            f"got {n}. Write workers: {len(parts)}."
+            f"got {n}.{named} Write workers: {len(parts)}."
         )
     return parts
 

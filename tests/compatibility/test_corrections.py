@@ -44,6 +44,11 @@ ISLANDS = {"folder": "async-islands-a-s0"}
 FREE = {"folder": "async-a-s0", "optimizer": OptimizerConfig("schedule_free_sgd")}
 PRODIGY = {"start_from": "a", "optimizer": OptimizerConfig("prodigy", "cosine(1)")}
 FAULTS = {
+    "a variable": (18, "ef_sgd", {"compressor": "${CODEC}"}, {}),
+    "another value": (18, "decentralized", {"topology": "${GRAPH}"}, {}),
+    "called name": (18, "bytegrad", {}, {"task": "mine:task(name=digits)"}),
+    "of its function": (18, "ef21", {"compressor": "mine:f(1, name=sign)"}, {}),
+    "On or Yes": (18, "bytegrad", {}, {"task": "table(path=a, ignore=[b, On])"}),
     "rare word": (17, "qadam", {"revise_variance": True}, {"task": "kjv"}),
     "float64 sweep": (
         12,
@@ -143,6 +148,38 @@ def test_faults_of_gpus_name_only_their_runs(tmp_path, task, compressor, words):
         (folder / "environment.json").write_text(json.dumps(facts))
         said = faults(run, folder)
         assert [words in x for x in said] == [True] * count
+
+
+@pytest.mark.parametrize(
+    ("words", "call", "rows"),
+    [
+        ("began with #", "", ["a,1,x", "#b,2,y"]),
+        ("", "", ["a,1,x", "# checked", "b,2,y"]),
+        ("lost a client", "clients=site", ["01,1,x", "1,2,y", "2,3,y"]),
+        ("lost a client", "clients=1, missing=drop", ["a,1,x", "b,2,y", "c,,y"]),
+        ("", "clients=site, missing=drop", ["a,1,x", "b,2,y", "B,,y", ",1,NA"]),
+        ("or a class", "missing=drop", ["a,1,x", "b,2,y", "b,,z"]),
+        ("", 'label="On", ignore=[Only]', ["a,1,x"]),
+    ],
+)
+def test_only_tables_that_lost_rows_are_named(tmp_path, words, call, rows):
+    path = tmp_path / "t.csv"
+    path.write_text("\n".join(["# made, in, May", "site,age,ill", *rows * 3]))
+    for name, value in (
+        ("environment", {"versions": {"bagua-jax": "0.17.0"}}),
+        ("sources", {"digests": {str(path): ""}}),
+        ("clients", {"clients": [0, 1]}),
+        ("table", {"label": "ill", "classes": ["x", "y"]}),
+    ):
+        (tmp_path / f"{name}.json").write_text(json.dumps(value))
+    task = f"table(path=t.csv, {call})"
+    run = Run(experiment="a", task=task, algorithm=AlgorithmConfig("bytegrad"))
+    assert [words in x for x in faults(run, tmp_path)] == [True] * bool(words)
+
+
+def test_a_variable_in_a_path_is_no_fault(tmp_path):
+    graph = {"topology": "${DATA}/graph.csv"}
+    assert not faults_of(tmp_path, "0.17.0", "decentralized", graph, task="$DATA/a.csv")
 
 
 def sends(*pairs):

@@ -149,12 +149,12 @@ def _reason(now: Present, *, reuse: bool, takes_duplicate: bool) -> str:
         return ""
     if decisions.is_requeued(now):
         return "" if is_finished else _of_a_requeued_job(now, verdict)
+    if verdict.is_outdated and not verdict.is_open:  # by an edit, so it starts again
+        return ""
+    if faults := decisions.faults(run):  # a correction may be why its data differ
+        return f"{'; '.join(faults)}. This is corrected in new runs"
     if verdict.is_open:
         return _in_words(verdict) if _can_go_on(run, now) else _OTHER_DATA
-    if verdict.is_outdated:  # by an edit, so it starts again
-        return ""
-    if faults := decisions.faults(run):
-        return f"{'; '.join(faults)}. This is corrected in new runs"
     if is_finished and (kept := stored_configs.kept_in_words(now.run)):
         return f"it has an earlier version's default. To keep that, write {kept}"
     return _unseen(run, now, verdict)

@@ -142,7 +142,38 @@ _LATE_WITHOUT_CHANCE = {
 _SCHEDULE = r"^[^\d.]|[/*]"  # anything but a number
 _HAS_SCHEDULE = r"""^\w+\(\s*(learning_rate=)?[a-z]+\(|'learning_rate': ['{]"""
 
+_CALLS = "task", "algorithm", "optimizer", "sharding", "slowdown"
+_TRUTH_WORD = r"\b(label|clients|ignore|keep) *= *(\[([^\]]*,)? *)?(?i:on|yes) *[,)\]]"
+
 ROWS = (
+    # --- 0.18 ---
+    Correction(
+        "0.18",
+        "a variable in an argument of {name}, whose bytes or steps may be those of "
+        "another value",
+        {_NAME: Not(":"), "algorithm": r"'(?!topology')\w+': (\{[^}]*)?'[^']*\$"},
+        {_NAME: Not(":"), "algorithm.topology": r"^\$\{?\w+\}?$|\(.*\$"},
+    ),
+    Correction(
+        "0.18",
+        "an argument called name, whose value replaced the name of its function",
+        *({field: r"[(,]\s*name\s*="} for field in _CALLS),
+    ),
+    Correction(
+        "0.18",
+        "a table whose rows were left out if they began with #",
+        _TABLE | {"table_has_rows_with_a_hash": True},
+    ),
+    Correction(
+        "0.18",
+        "a table that lost a client or a class, or read two clients as one",
+        _TABLE | {"table_lost_a_group": True},
+    ),
+    Correction(
+        "0.18",
+        "a table's column called On or Yes, for which the first column was taken",
+        {"task": rf"^table\b.*{_TRUTH_WORD}"},
+    ),
     # --- 0.17 ---
     Correction(
         "0.17",

@@ -251,6 +251,32 @@ def link_file(run: Facts) -> str:
 
 
 @_derived
+def table_has_rows_with_a_hash(run: Facts) -> bool:
+    from bagua_jax._internal.old_versions.runs import tables  # it needs NumPy
+
+    return any(map(tables.has_rows_with_a_hash, _sources(run)))
+
+
+@_derived
+def table_lost_a_group(run: Facts) -> bool:
+    """Whether its file has more clients or classes than it has used."""
+    from bagua_jax._internal.old_versions.runs import tables  # it needs NumPy
+
+    clients = re.search(r"""\bclients *= *["']?([^,)"']+)""", run["task"])
+    by_workers = run["workers"] if run["sharding"] == "natural" else 0
+    count = len(run["clients.clients"] or ()) or (by_workers > 1 and by_workers)
+    classes = (
+        run["table.classes"] if re.search(r"missing\W+drop", run["task"]) else None
+    )
+    return any(
+        (clients and count and tables.clients(path, clients[1].strip()) > count)
+        or (classes and tables.classes(path, run["table.label"]) > len(classes))
+        for path in _sources(run)
+        if not re.search(rf"\btest *=[^,]*{re.escape(path.name)}", run["task"])
+    )
+
+
+@_derived
 def has_damaged_utf8(run: Facts) -> bool:
     return any(map(_is_damaged_utf8, _sources(run)))
 

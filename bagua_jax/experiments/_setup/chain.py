@@ -15,10 +15,11 @@ import optax
 
 from bagua_jax._internal.extra_args import accepting, wrapped
 from bagua_jax._internal.in_optax import place
+from bagua_jax._internal.jaxprs import gathered
 from bagua_jax._internal.local_steps import ClientFacts, true_model
 from bagua_jax.algorithms import _around
 from bagua_jax.entries import Placement
-from bagua_jax.experiments._config import ConfigError, Run
+from bagua_jax.experiments._config import ConfigError, Run, names
 
 
 @dataclasses.dataclass(frozen=True)
@@ -72,6 +73,8 @@ class Chain:
             ConfigError: if ``clip_after`` has no averaged gradient to clip.
         """
         tx = accepting(algorithm)
+        if names.is_own(self.run.algorithm.name):
+            tx = gathered.with_true_types(tx)
         norm = self.run.clip_after
         if self.placement == "gradient":
             after = () if norm is None else (optax.clip_by_global_norm(norm),)

@@ -14,6 +14,7 @@ import optax
 
 from bagua_jax._internal import replication, structures
 from bagua_jax._internal.extra_args import accepting, extra_args
+from bagua_jax._internal.jaxprs import gathered
 from bagua_jax._internal.jaxprs.collectives import exchanges_on_own_condition
 from bagua_jax._internal.system.own_code import last_own_frame
 from bagua_jax.experiments._config import names
@@ -41,7 +42,8 @@ def find(
     found: list[str] = []
 
     def probe(params):
-        found.append(_in_one_step(run, accepting(make(run, _AXIS)), params))
+        tx = gathered.with_true_types(accepting(make(run, _AXIS)))
+        found.append(_in_one_step(run, tx, params))
 
     # If this trace fails too, the first error is all that is known.
     with contextlib.suppress(Exception), warnings.catch_warnings(action="ignore"):

@@ -259,3 +259,50 @@ def test_compare_keeps_the_runs_from_before_and_after_an_edit(lab):
     with pytest.warns(UserWarning, match="compute= has no effect without network="):
         experiments.compare(runs, panel="steps", compute=1)
     assert f"{SGD} (2)" in table.read_text("utf-8")
+
+
+# --- problems of theory.quadratic ---
+
+
+@pytest.mark.release_except("plain")
+@pytest.mark.parametrize("name", FIELDS)
+def test_a_quadratic_trains_as_it_is_predicted(lab, name):
+    problem = theory.quadratic(4, RNG.uniform(0.5, 1, (4, 3)), targets=A[:, :3, 0] + 1)
+    ours = ["local_sgd(local_steps=1)" if name == "server" else SGD]
+    run = train(lab, problem, ours, optimizer="sgd(1/L_max)", **FIELDS[name])[0]
+    x = np.zeros(3)
+    for _ in range(6):
+        x = x - problem.gradient(x).mean(0) / problem.smoothness
+    np.testing.assert_allclose(run.model(), x, atol=1e-6)
+    assert run.summary["eval/loss"] == approx(problem.loss(x), rel=1e-5)
+    assert run.metrics[0]["eval/gap"] == approx(problem.gap(np.zeros(3)), rel=1e-5)
+    if name == "plain":
+        assert run.theory()[1]["eval/gap"] == approx(
+            run.metrics[1]["eval/gap"], rel=1e-3
+        )
+
+
+@pytest.mark.release_except("1")
+@pytest.mark.parametrize("batch_size", [1, 4])
+def test_a_quadratic_has_the_predicted_noise(lab, batch_size):
+    sigma = np.array([0.1, 0.2, 0.3, 0.4])
+    problem = theory.quadratic(4, np.ones(200), zeta=1.0, sigma=sigma)
+    fields = {"batch_size": batch_size} if batch_size > 1 else {}
+    (run,) = train(
+        lab, problem, optimizer="sgd(0.5)", steps=200, eval_every=2, **fields
+    )
+    expected = theory.predict(SGD, problem, learning_rate=0.5).gap / batch_size
+    gaps = [x["eval/gap"] for x in run.metrics[10:] if "eval/gap" in x]
+    assert np.mean(gaps) == approx(expected, rel=0.1)
+    assert run.theory()[-1]["eval/gap"] == approx(expected, rel=1e-3)
+
+
+@pytest.mark.release
+def test_the_full_batch_of_a_quadratic_has_no_noise_and_a_proof(lab):
+    problem = theory.quadratic(2, [1.0, 0.5], targets=[[1, 2], [3, 4]], sigma=1.0)
+    (run,) = train(lab, problem, optimizer="sgd(0.5)", batch_size="full")
+    gap = run.summary["eval/gap"]
+    assert gap == approx(
+        problem.gap(problem.optimum * (1 - np.array([0.5, 0.75]) ** 6)), rel=1e-4
+    )
+    assert gap <= run.theory(proved=True)[-1]["eval/gap"] < 10 * gap

@@ -24,7 +24,7 @@ from bagua_jax.experiments._step import needs
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs import _as_trained
 from bagua_jax.experiments.runs._as_trained import Result
-from bagua_jax.experiments.tasks import Task, _from_loss
+from bagua_jax.experiments.tasks import Task, _from_loss, _from_quadratic
 from bagua_jax.theory import _by_name, _names
 from bagua_jax.theory._by_name import AXIS
 from bagua_jax.theory._derived import curves
@@ -109,7 +109,8 @@ def _of_run(done: Result) -> Records:
     with _as_trained.unchanged(done) as run:
         task = inputs.task_of(run)
         problem = _from_loss.problem_of(task)
-        if problem is None and tasks._read_name(run.task)[0] != "quadratic":
+        is_built_in = tasks._read_name(run.task).name == "quadratic"
+        if not (problem or is_built_in or _from_quadratic.problem_of(task)):
             raise _Unpredictable(
                 "the theory covers the task quadratic, and problems of "
                 "theory.from_loss. Make one of a quadratic loss and its data"
@@ -178,10 +179,11 @@ def _predict(
 
     is_single = run.compute != "float64"
     if problem is None:
-        quadratic = _quadratic_of(batches)
+        given = _from_quadratic.problem_of(task)
+        quadratic = _with_noise_of(run, given) if given else _quadratic_of(batches)
         start = np.asarray(task.init(jax.random.key(run.seed)))
         code = curves.CodeOfRun(make, quadratic, start, is_single=is_single)
-        least_loss = None
+        least_loss = given.least_loss if given else None
     else:
         rows = _with_batches_of(run, problem)._rows
         layout = problem._layout
@@ -226,6 +228,19 @@ def _of_one_worker(problem: LossProblem) -> LossProblem:
             "workers' losses. Let the loss average its rows"
         )
     return pooled
+
+
+def _with_noise_of(run: Run, problem: Quadratic) -> Quadratic:
+    """Return a problem of ``theory.quadratic`` as the batches of a run sample it."""
+    size = run.batch_size
+    if run.workers == problem.n:
+        sigma = 0.0 if size == "full" else problem.sigma / size**0.5
+        return problem._replace(sigma=sigma)
+    if size != "full":
+        raise ValueError(
+            "its one worker draws among the losses of all. Use batch_size: full"
+        )
+    return Quadratic(problem.curvature.mean(0)[None], problem.optimum[None])
 
 
 def _quadratic_of(batches: feed.Feed) -> Quadratic:

@@ -31,7 +31,8 @@ any module that Python can import from the working directory::
 and a config names it: ``task: my_package.my_module:my_task``.
 
 :func:`from_model` makes a task from a flax or Equinox model and two arrays. A table
-needs no code: ``task: flowers.csv``. A problem of ``theory.from_loss`` is a task, too.
+needs no code: ``task: flowers.csv``. A problem of ``theory.from_loss`` or
+``theory.quadratic`` is a task, too.
 """
 
 import functools
@@ -53,6 +54,7 @@ from bagua_jax.experiments.tasks import (
     _checks,
     _files_read,
     _from_loss,
+    _from_quadratic,
     _images,
     _libsvm_file,
 )
@@ -151,10 +153,13 @@ def load(name: str) -> Task:
         ) from error
     if _from_loss.is_problem(task):
         return _from_loss.task_of(task)
+    if _from_quadratic.is_problem(task):
+        return _from_quadratic.task_of(task)
     if not isinstance(task, Task):
         raise ConfigError(
             f"task: {quote(name)} must be a Task or a function that returns one, got "
-            f"{type(task).__name__}."
+            f"{type(task).__name__}. tasks.from_model makes one of a model, and "
+            "theory.from_loss of a loss."
         )
     if task.better not in (None, "higher", "lower"):
         raise ConfigError(

@@ -34,6 +34,21 @@ class Curvature(NamedTuple):
     reweighted: Callable[[Data, np.ndarray], Any] | None = None
 
 
+def of_diagonals(evaluate: Callable[..., Any]) -> Curvature:
+    """Return the bounds of a quadratic whose samples and test have a ``curvature``."""
+
+    def smallest(batch: Any) -> float:
+        return float(batch["curvature"].mean(0).min())
+
+    return Curvature(
+        largest=lambda batch: float(batch["curvature"].mean(0).max()),
+        smallest=smallest,
+        of_worker=smallest,
+        evaluate=evaluate,
+        of_gap=lambda test: float(test["curvature"].max()),
+    )
+
+
 def declare(loss: Callable[..., Any], curvature: Curvature) -> None:
     """Attach the bounds to a loss, so that a task with another loss has none."""
     vars(loss)["_curvature"] = curvature

@@ -58,22 +58,12 @@ def quadratic() -> Task:
             "excess_loss": 0.5 * jnp.sum(test["curvature"] * difference**2),
         }
 
-    def smallest(batch):
-        return float(batch["curvature"].mean(0).min())
-
     def reweighted(data, weights):
         curvature = weights[:, None] * data.train["curvature"]
         test = _quadratic_test(curvature, data.train["target"])
         return jax.tree.map(lambda x: x.astype(data.test["optimum"].dtype), test)
 
-    bounds = _curvature.Curvature(
-        largest=lambda batch: float(batch["curvature"].mean(0).max()),
-        smallest=smallest,
-        of_worker=smallest,
-        evaluate=evaluate,
-        of_gap=lambda test: float(test["curvature"].max()),
-        reweighted=reweighted,
-    )
+    bounds = _curvature.of_diagonals(evaluate)._replace(reweighted=reweighted)
     _curvature.declare(loss, bounds)
     return Task("heterogeneous quadratic", init, loss, data, evaluate)
 

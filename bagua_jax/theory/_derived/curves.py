@@ -66,7 +66,7 @@ def curve(code: "CodeOfRun", rate: float, times: Sequence[int]) -> Curve:
 class CodeOfRun(Code):
     """The code that has trained one model; it need not be linear for any other.
 
-    A quadratic must have no noise. ``is_single`` is whether the run was in float32.
+    ``is_single`` is whether the run was in float32.
     """
 
     def __init__(
@@ -80,7 +80,8 @@ class CodeOfRun(Code):
     ):
         self.has_fixed_draw = False
         self._is_single = is_single
-        self._has_noise = isinstance(problem, Rows) and problem.is_noisy
+        noise = problem.is_noisy if isinstance(problem, Rows) else problem.sigma
+        self._has_noise = bool(np.any(noise))
         super().__init__(make, problem, start, on_vectors)
 
     def without_noise(

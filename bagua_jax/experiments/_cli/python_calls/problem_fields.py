@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments._config import ConfigError, ExperimentConfig
-from bagua_jax.experiments.tasks import _from_loss
+from bagua_jax.experiments.tasks import _from_loss, _from_quadratic
 
 
 def applied(config: object, keywords: Mapping[str, object]) -> object:
@@ -18,6 +18,7 @@ def applied(config: object, keywords: Mapping[str, object]) -> object:
         tasks = tasks or _swept_tasks(written)
     tasks = tasks or [keywords.get("task", written.get("task"))]
     stated = [_from_loss.fields_of(x) for x in tasks if _from_loss.is_problem(x)]
+    stated += map(_from_quadratic.fields_of, filter(_from_quadratic.is_problem, tasks))
     if not stated:
         return config
     fields = stated[0]

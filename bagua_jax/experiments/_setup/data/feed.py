@@ -166,8 +166,8 @@ def _of_problem(run: Conditions, data: ProblemData) -> Feed:
         stated = ", ".join(f"{name}: {x}" for name, x in data.fields.items())
         raise ConfigError(
             f"task: a problem states which rows each worker has; got workers: "
-            f"{run.workers} and sharding: {run.sharding}. Write {stated}; or pass "
-            "another split to theory.from_loss."
+            f"{run.workers} and sharding: {run.sharding}. Write {stated}; or make the "
+            "problem with another split."
         )
     members = np.array(partitions.split(run, data))
     n, samples = members.shape

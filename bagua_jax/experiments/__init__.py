@@ -10,11 +10,15 @@ from bagua_jax._internal.system import opened as _opened
 if TYPE_CHECKING:
     from bagua_jax.experiments._cli.python_calls.compare_call import compare as compare
     from bagua_jax.experiments._cli.python_calls.run_call import run as run
+    from bagua_jax.experiments.config.messages import ConfigError as ConfigError
+    from bagua_jax.experiments.config.messages import RunError as RunError
     from bagua_jax.experiments.runs.finished import frame as frame
     from bagua_jax.experiments.runs.finished import load as load
 
-__all__ = ["compare", "frame", "load", "run"]
-_CALLS = {
+__all__ = ["ConfigError", "RunError", "compare", "frame", "load", "run"]
+_MODULES = {
+    "ConfigError": "config.messages",
+    "RunError": "config.messages",
     "compare": "_cli.python_calls.compare_call",
     "run": "_cli.python_calls.run_call",
 }
@@ -25,7 +29,7 @@ _sys.addaudithook(_opened.note)  # a script reads its settings before it calls `
 def __getattr__(name: str) -> Any:
     """Import the functions on first use, so that the command line starts faster."""
     if name in __all__:
-        module = _CALLS.get(name, "runs.finished")
+        module = _MODULES.get(name, "runs.finished")
         return getattr(importlib.import_module(f"{__name__}.{module}"), name)
     return _submodules.load(__name__, name)
 

@@ -6,7 +6,7 @@ import optax
 import optuna
 
 from bagua_jax import experiments
-from bagua_jax.experiments.config.messages import RunError
+from bagua_jax.experiments import RunError
 
 METRIC = "eval/distance_to_optimum"
 STEPS = 40

@@ -286,7 +286,7 @@ def test_a_suspension_and_announced_work_end_no_world_and_ctrl_c_says_what_is_lo
     run.wait((run.folder / "world.1.0").exists)
     assert len(run.events("world")) == 1, run.text
     run.process.send_signal(signal.SIGINT)
-    run.end(1)
+    run.end(130)
     assert re.search(r"all steps \(\d+ or more\) are lost.*begins at step 0", run.text)
     assert "command continues" not in run.text
 

@@ -173,7 +173,7 @@ def stopped_after(lab, monkeypatch, step, *flags, **changes):
 
     with monkeypatch.context() as patch:
         patch.setattr(checkpoint, "save", save_and_stop)
-        assert lab.run(*flags, checkpoint_every=step, **changes)[0] == 1
+        assert lab.run(*flags, checkpoint_every=step, **changes)[0] == 130
 
 
 @pytest.mark.release_except("7")

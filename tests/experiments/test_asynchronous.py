@@ -4,6 +4,7 @@ import json
 import math
 import os
 import re
+import shutil
 import signal
 import threading
 import time
@@ -17,6 +18,7 @@ import pytest
 from bagua_jax.asynchrony import Folder, read_records
 from bagua_jax.experiments import _config as config
 from bagua_jax.experiments._reports.html import page
+from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments._store import checkpoint, folders, integrity
 from bagua_jax.experiments._train.asynchronous.records import Recorder
 from bagua_jax.experiments.config.messages import RunError
@@ -239,6 +241,43 @@ def test_an_interrupted_run_resumes(interrupted, exchange):
     assert distance[-1] < distance[0]
 
 
+def test_another_setting_gets_another_folder(tmp_path):
+    def folder_of(rate: float) -> tuple[Path, config.Run]:
+        fields = {"experiment": "e", "task": "quadratic", "output": str(tmp_path)}
+        fields |= {"algorithms": ["decentralized"], "optimizer": f"sgd({rate})"}
+        (run,) = catalog.resolve(config.parse_experiment(fields))
+        return folders.find_or_name(run, "async-a"), run
+
+    found = []
+    for rate in 0.1, 0.2, 0.3:
+        folder, run = folder_of(rate)
+        folders.opened(run, overwrite=False, folder=folder)
+        found.append(folder)
+    assert found[0].name == "async-a-s0" and len({*found}) == 3
+    assert [folder_of(rate)[0] for rate in (0.1, 0.2, 0.3)] == found
+    shutil.rmtree(found[0])
+    assert folder_of(0.2)[0] == found[1]
+    # A worker that is started alone writes only its records.
+    found[0].mkdir()
+    with integrity.Journal(
+        found[0] / "steps-1.jsonl", folder_of(0.1)[1].key, [{"a": 1}]
+    ):
+        assert folder_of(0.1)[0] == found[0] != folder_of(0.4)[0]
+
+
+@pytest.mark.release
+def test_two_settings_are_two_runs_with_one_label(run_async):
+    small = {"algorithms": [{"name": "diloco", "local_steps": 5}]}
+    for rate in "0.1", "0.05":
+        flags = "--exchange", "islands", "--optimizer.learning-rate", rate
+        status, _, err, folder = run_async(*flags, **small)
+        assert status == 0, err
+    assert "finished before" in run_async(*flags, **small)[1]
+    runs = load(folder)
+    assert [run.label for run in runs] == ["async-islands-diloco"] * 2
+    assert {run.settings["optimizer.learning_rate"] for run in runs} == {0.1, 0.05}
+
+
 @pytest.mark.release
 def test_ctrl_c_stops_a_run_and_the_same_command_resumes_it(run_async, lab):
     """The run also continues after its folder has been moved."""
@@ -256,7 +295,7 @@ def test_ctrl_c_stops_a_run_and_the_same_command_resumes_it(run_async, lab):
     finger.start()
     status, _, err, _ = run_async("--pace", "0.5", "0.5", **small)
     signal.signal(signal.SIGINT, before)
-    assert status == 1 and "interrupted; the same command continues." in err
+    assert status == 130 and "interrupted; the same command continues." in err
     (lab.root / "runs").rename(lab.root / "moved")
     status, out, err, _ = run_async("--output", str(lab.root / "moved"), **small)
     assert status == 0, err

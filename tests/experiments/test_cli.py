@@ -389,7 +389,7 @@ def test_an_interrupt_explains_how_to_resume(lab, monkeypatch):
 
     monkeypatch.setattr(trainees, "build", interrupt)
     status, _, err = lab.run()
-    assert status == 1 and "same command continues" in err
+    assert status == 130 and "same command continues" in err
 
 
 def test_ctrl_c_checkpoints_the_current_step_before_exiting(lab, monkeypatch):
@@ -405,7 +405,7 @@ def test_ctrl_c_checkpoints_the_current_step_before_exiting(lab, monkeypatch):
     beat = loop.beat
     monkeypatch.setattr(loop, "beat", strike)
     status, _, err = lab.run(**rare)
-    assert status == 1 and "same command continues" in err
+    assert status == 130 and "same command continues" in err
     assert checkpoint.newest(lab.folder() / "checkpoints")[0] == 7
     monkeypatch.setattr(loop, "beat", beat)
     assert lab.run(**rare)[0] == 0

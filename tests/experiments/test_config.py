@@ -139,7 +139,7 @@ def test_the_error_for_a_missing_required_field_names_it(tmp_path, field):
 
 @pytest.mark.parametrize(
     ("content", "word"),
-    [(b"", "mapping"), (b"- 1", "mapping"), (b"\xff\xfe\x00", "cannot be read")],
+    [(b"", "mapping"), (b"- 1", "mapping"), (b"\xff\xfe\x00", "Save it as UTF-8")],
 )
 def test_files_that_are_not_configs_are_refused(tmp_path, content, word):
     path = tmp_path / "bad.yaml"

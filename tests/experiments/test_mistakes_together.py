@@ -1,17 +1,25 @@
 """A config's mistakes come in one message, before anything is trained or written."""
 
+import errno
+import os
 import pickle
 import re
+from pathlib import Path
 
+import jax
 import pytest
 
 from bagua_jax import experiments
 from bagua_jax._internal.system import redaction
+from bagua_jax.compressors import Compressor
 from bagua_jax.entries import REGISTRY, algorithm
 from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import tasks
+from bagua_jax.experiments._advice.catalog import manual
+from bagua_jax.experiments._cli.shared.config_flags import further_mistakes
 from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments._config import secrets as _secrets
+from bagua_jax.experiments._config.files import parse_checked
 from bagua_jax.experiments._config.strict_yaml import read_call_text
 from bagua_jax.experiments._setup import catalog
 
@@ -63,6 +71,121 @@ def test_wrong_fields_have_their_lines_and_hide_no_entry(lab):
 def test_the_default_of_a_wrong_field_causes_no_further_mistake():
     with pytest.raises(ConfigError, match=r"^workers: must be a whole number"):
         config.parse_experiment(BASE | {"workers": "nine", "per_node": 3})
+
+
+# In each of these, the other fields and the entries need most of the fields.
+VALID = {
+    "clients": {
+        "workers": 5000,
+        "participation": 50,
+        "local_epochs": 1,
+        "rounds": 3,
+        "client_optimizer": "reset",
+        "algorithms": ["fedavg", "scaffold"],
+    },
+    "graph": {
+        "workers": 18,
+        "per_node": 2,
+        "where": "devices",
+        "placement": ",".join(map(str, range(18))),
+        "algorithms": [{"name": "decentralized", "topology": "torus(shape=[3, 3])"}],
+    },
+    "clock": {
+        "seconds": 2,
+        "eval_every": 0.5,
+        "step_seconds": 1,
+        "local_epochs": 1,
+        "workers": 12,
+        "algorithms": [{"name": "fedavg", "wait": {"first": 10}}],
+    },
+    "optimizer": {
+        "optimizer": "adamw",
+        "task": "logistic",
+        "sharding": "label",
+        "seed": 1,
+        "algorithms": [
+            {"name": "bytegrad", "optimizer": {"b1": 0.5}},
+            {"name": "local_sgd", "local_steps": "ceil(L/mu)"},
+        ],
+    },
+    "grid": {
+        "sweep": {"algorithms.diloco.local_steps": [2, 4]},
+        "global_batch_size": 64,
+        "accumulate": 2,
+        "algorithms": ["diloco"],
+    },
+}
+
+
+@pytest.mark.parametrize("mistake", ["value", "name"])
+@pytest.mark.parametrize("name", VALID)
+def test_one_mistake_in_any_field_is_the_only_one_named(name, mistake):
+    valid = BASE | VALID[name]
+    config.parse_experiment(valid)
+    for field in valid.keys() - {"sweep"} if mistake == "value" else valid:
+        others = {key: x for key, x in valid.items() if key != field}
+        wrong = {field: [[]]} if mistake == "value" else {field + "x": valid[field]}
+        with pytest.raises(ConfigError) as refusal:
+            parse_checked(others | wrong, further_mistakes)
+        assert str(refusal.value).startswith(field), str(refusal.value)
+
+
+@pytest.mark.parametrize("tasks", [["logistic", "quadratic"], "logistic, quadratic"])
+def test_a_swept_task_needs_no_other(lab, tasks):
+    fields = {"experiment": "e", "steps": 1, "algorithms": ["bytegrad"], "workers": 2}
+    assert (
+        config.parse_experiment(fields | {"sweep": {"task": tasks}}).task == "logistic"
+    )
+    with pytest.raises(ConfigError, match=r"^algorithms: unknown algorithm"):
+        experiments.run(fields, algorithms=["bytegard"], sweep={"task": tasks})
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "cp1252", "utf-8-sig"])
+def test_a_config_is_read_or_its_encoding_is_named(tmp_path, encoding):
+    path = tmp_path / "mine.yaml"
+    text = "# Zürich\r\nexperiment: e\r\ntask: digits\r\nalgorithms: [bytegrad]\r\n"
+    path.write_bytes(text.encode(encoding))
+    if encoding == "utf-8-sig":
+        assert config.load(path).experiment == "e"
+    else:
+        with pytest.raises(experiments.ConfigError, match=r"Save it as UTF-8\.$"):
+            config.load(path)
+
+
+def test_a_report_in_a_read_only_folder_names_a_flag_that_works(lab, monkeypatch):
+    assert lab.run(where="simulate", steps=1)[0] == 0
+    top = lab.folder().parent
+    write_text = Path.write_text
+
+    def read_only(path, *args, **kwargs):
+        if path.is_relative_to(top):
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS), str(path))
+        return write_text(path, *args, **kwargs)
+
+    monkeypatch.setattr(Path, "write_text", read_only)
+    status, _, err = lab.main("report", str(top))
+    assert status == 1 and "--html FILE" in err and "Errno" not in err
+    assert lab.main("report", str(top), "--html", str(lab.root / "a.html"))[0] == 0
+
+
+def too_large():
+    return tasks.load("quadratic")._replace(
+        init=lambda key: {"a": jax.random.normal(key, (2**24, 2**24))},
+        loss=lambda x, batch: x["a"][0, 0] * batch["target"].mean(),
+        evaluate=lambda x, test: {"loss": x["a"][0, 0]},
+    )
+
+
+def test_a_model_that_exceeds_the_memory_ends_its_run(lab):
+    status, _, err = lab.run(task=f"{__name__}:too_large", where="simulate")
+    assert status == 1 and "needs more memory" in err
+
+
+def test_every_default_is_listed_as_a_config_writes_it():
+    for name in REGISTRY:
+        for parameter in catalog.parameters(name).values():
+            if isinstance(default := parameter.default, Compressor):
+                assert manual._format_default(default) == default.facts.name
 
 
 def test_a_sweep_names_all_entries_and_values(lab):

@@ -8,13 +8,13 @@ import warnings
 import numpy as np
 import pytest
 
-from bagua_jax import experiments, theory
-from bagua_jax.algorithms import gradient_allreduce
+from bagua_jax import __version__, experiments, theory
+from bagua_jax.algorithms import REGISTRY, gradient_allreduce
 from bagua_jax.entries import algorithm
 from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments._cli.shared import task_flags
 from bagua_jax.experiments._config import ConfigError
-from bagua_jax.experiments._setup import catalog, sweep, unused_settings
+from bagua_jax.experiments._setup import catalog, own_optimizers, sweep
 from bagua_jax.experiments.runs import _fields
 
 RATE = "optimizer.learning_rate"
@@ -203,22 +203,72 @@ def test_ef_sgd_before_momentum_warns_and_its_cures_do_not():
     assert not said("compressed_mean", plan="all_gather")
 
 
-@pytest.mark.filterwarnings("default::UserWarning")
+OPTIMIZERS = [name for name, x in REGISTRY.items() if x.is_optimizer]
+CHOSEN = {"weight_decay": 0.125, "b1": 0.75, "b2": 0.875, "eps": 0.001}
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_an_own_optimizer_gets_the_experiments_settings_or_is_refused(name):
+    known = catalog.parameters(name)
+    required = {k: 4 for k, x in known.items() if x.default is x.empty}
+    entry = {"name": name, **required, "learning_rate": 0.01}
+    config = config_of(entry, optimizer={"name": "adamw"} | CHOSEN)
+    if "weight_decay" not in known:
+        with pytest.raises(ConfigError, match="own optimizer.*weight_decay"):
+            own_optimizers.require_equal(*config.algorithms, config)
+        return
+    own_optimizers.require_equal(*config.algorithms, config)
+    taken = {k: x for k, x in CHOSEN.items() if k in known}
+    if "b2" not in known:
+        taken.pop("eps", None)
+    written = config_of(entry | taken)
+    run, expected = (catalog.written_out(*x.algorithms, x) for x in (config, written))
+    assert run.identity == expected.identity
+    stated = config_of(entry | {"weight_decay": 0.0}, optimizer=ADAMW)
+    assert not catalog.written_out(*stated.algorithms, stated).algorithm.arguments[
+        "weight_decay"
+    ]
+
+
+def test_flags_and_grids_reach_an_own_optimizer(lab):
+    path = lab.config(optimizer=ADAMW, algorithms=[QADAM])
+    _, first, err = lab.main("run", path, "--check")
+    _, second, more = lab.main(
+        "run", path, "--check", "--optimizer.weight-decay", "0.2"
+    )
+    assert first != second and not (err or more)
+    for grid in "optimizer.weight_decay=0,0.2", "optimizer={b1: 0.5},{b1: 0.6}":
+        assert (
+            lab.main("sweep", path, "--check", "--grid", grid)[1].count("to run") == 2
+        )
+
+
+@pytest.mark.parametrize("command", ["run", "sweep --grid seed=0,1"])
 @pytest.mark.parametrize(
-    "words",
+    ("entry", "optimizer", "words", "cured"),
     [
-        "run",
-        "run --optimizer.weight-decay 0.1",
-        "sweep --grid workers=2,4 algorithms.qadam.learning_rate=0.1,0.2",
+        (QADAM, {"mask": "matrices"}, "`weight_decay: 0.1`", {"weight_decay": 0.1}),
+        (
+            {"name": "acco", "learning_rate": 0.01},
+            {},
+            "as `inner_optimizer`",
+            {"inner_optimizer": ADAMW},
+        ),
+        ({"name": "gradient_tracking", "learning_rate": 0.01}, {}, "entries that", {}),
     ],
+    ids=["mask", "inner", "no decay"],
 )
-def test_settings_that_miss_an_optimizer_are_named_once(lab, words):
-    command, *flags = words.split()
-    path = lab.config(optimizer=ADAMW, algorithms=[SINGLE, QADAM])
-    _, _, err = lab.main(command, path, "--check", *flags)
-    assert err.count("warning") == 1 and "`b2: 0.95, weight_decay: 0.1`" in err
-    cured = QADAM | {"b2": 0.95, "weight_decay": 0}
-    assert not lab.run("--check", optimizer=ADAMW, algorithms=[cured])[2]
+def test_an_unequal_comparison_is_refused_with_a_cure(
+    lab, command, entry, optimizer, words, cured
+):
+    command, *flags = command.split()
+    path = lab.config(optimizer=ADAMW | optimizer, algorithms=[SINGLE, entry])
+    status, _, err = lab.main(command, path, "--check", *flags)
+    assert status == 2 and words in err
+    shared = ADAMW | optimizer if cured else "adam"
+    entries = [SINGLE | {"optimizer": ADAMW}, entry | cured]
+    path = lab.config(optimizer=shared, algorithms=entries)
+    assert lab.main(command, path, "--check", *flags)[0] == 0
 
 
 def test_the_keyword_optimizer_follows_the_same_rule(lab):
@@ -227,13 +277,28 @@ def test_the_keyword_optimizer_follows_the_same_rule(lab):
         return warnings_of(lambda: experiments.run(path, optimizer=optimizer))
 
     assert not said("adam(0.01, b1=0.9)", SINGLE, QADAM)
-    (message,) = said(ADAMW, QADAM)
-    assert "does not get the experiment's b2, weight_decay" in message
+    assert not said(ADAMW, QADAM)
     (message,) = said("adam(0.01)", QADAM)
     assert "optimizer has no effect" in message
+
+
+def test_a_run_of_an_earlier_version_keeps_its_settings(lab):
+    fields = {"algorithms": [QADAM], "where": "simulate", "steps": 3}
+    assert lab.run(**fields)[0] == 0
+    path = lab.folder("qadam") / "environment.json"
+    path.write_text(path.read_text().replace(__version__, "0.17.0"))
+    status, _, err = lab.run(**fields, optimizer=ADAMW)
+    assert status == 1 and "write b2: 0.999, weight_decay: 0.0" in err
+    kept = fields | {"algorithms": [QADAM | {"b2": 0.999, "weight_decay": 0.0}]}
+    assert "finished before" in lab.run(**kept, optimizer=ADAMW)[1]
+    assert lab.run("--overwrite", **fields, optimizer=ADAMW)[0] == 0
+    (run,) = experiments.load(lab.folder("qadam"))
+    assert run.settings["algorithm.weight_decay"] == 0.1
 
 
 def test_shipped_optimizers_reach_their_algorithms():
     for name in configs.shipped():
         config = configs.load(name)
-        assert not any(unused_settings.of(x, config) for x in config.algorithms), name
+        for each in config.algorithms:
+            own_optimizers.require_equal(each, config)
+            assert not own_optimizers.inherited(each, config), name

@@ -147,7 +147,7 @@ def test_a_killed_run_resumes_with_another_number_of_processes(lab):
     assert not {first, second} & set(again) and len(again) == 2
     ours.send_signal(signal.SIGINT)
     said, _ = ours.communicate(timeout=1200)
-    assert ours.returncode == 1 and "the same command continues" in said
+    assert ours.returncode == 130 and "the same command continues" in said
     assert "process 0 (workers 0 to 1, host" in said and "killed by SIGKILL at" in said
     assert "continues after step" in said
     assert not any(Path(f"/proc/{pid}").exists() for pid in again)

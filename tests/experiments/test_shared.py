@@ -77,7 +77,7 @@ def test_interrupted_batched_runs_resume(lab, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(loop, "_gather", interrupted)
-        assert sweep(lab, "cut")[0] == 1
+        assert sweep(lab, "cut")[0] == 130
     assert not [*(lab.root / "cut").rglob("summary.json")]
     status, out = sweep(lab, "cut")
     assert status == 0 and "programs" not in lab.sweep_logs()

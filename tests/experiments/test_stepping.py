@@ -44,7 +44,7 @@ def test_ctrl_c_ends_a_call_and_the_run_continues_bit_for_bit(lab, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(stepping, "_CALL_S", 0)  # as if each step took long
         patch.setattr(loop, "beat", strike)
-        assert lab.run(**LONG)[0] == 1
+        assert lab.run(**LONG)[0] == 130
     signal.signal(signal.SIGINT, before)
     assert checkpoint.newest(lab.folder() / "checkpoints")[0] == 7
     assert lab.run(**LONG)[0] == 0

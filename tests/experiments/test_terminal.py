@@ -142,7 +142,7 @@ def test_ctrl_c_during_start_up_exits_cleanly(tmp_path, imported):
         capture_output=True,
         timeout=1200,
     )
-    assert (done.returncode, done.stderr) == (1, b"bagua-jax: interrupted.\n")
+    assert (done.returncode, done.stderr) == (130, b"bagua-jax: interrupted.\n")
     assert done.stdout == b""
     assert not (tmp_path / "runs").exists()
 
@@ -164,7 +164,7 @@ def test_ctrl_c_during_training_leaves_a_resumable_run(tmp_path):
         time.sleep(0.2)
     process.send_signal(2)
     _, said = process.communicate(timeout=1200)
-    assert process.returncode == 1
+    assert process.returncode == 130
     said = said.removeprefix("Stopping after this step. Ctrl-C stops at once.\n")
     assert said == "bagua-jax: interrupted; the same command continues.\n"
 

@@ -39,7 +39,7 @@ def test_a_tracker_gets_every_record_again_after_an_interruption(lab, monkeypatc
     monkeypatch.setattr(sys, "path", [*sys.path, str(lab.root)])
     changes = {"where": "simulate", "track": "my_trackers:mine"}
     status, _, err = lab.run(**changes)
-    assert status == 1 and "interrupted" in err
+    assert status == 130 and "interrupted" in err
     status, out, err = lab.run(**changes)
     assert status == 0 and "continues after step 8" in out, err
     seen = sys.modules["my_trackers"].seen

@@ -29,6 +29,7 @@ from bagua_jax.experiments._store.folders import (
     METRICS,
     TIMING,
     find,
+    find_or_name,
     locked,
     opened,
     require_writable,
@@ -130,12 +131,14 @@ def main(command: AsyncCommand) -> int:
     devices.stay_on_cpus()
 
     from bagua_jax.experiments._reuse import questions
-    from bagua_jax.experiments._setup import catalog
+    from bagua_jax.experiments._setup import catalog, own_optimizers
     from bagua_jax.experiments._setup.data import inputs
     from bagua_jax.experiments._train import checks
     from bagua_jax.experiments._train.asynchronous.setting import require_suitable
 
     chosen = catalog.resolve(own_fields.shared(config, "async"))
+    for algorithm in config.algorithms:
+        own_optimizers.require_equal(algorithm, config)
     if command.addresses:
         raise ConfigError(
             "--addresses: needs --worker; without it, free ports are chosen."
@@ -300,13 +303,16 @@ def _chosen(command: AsyncCommand, names: Sequence[str]) -> dict[str, Any]:
     return {k: v for k, v in chosen.items() if k == "exchange" or v != defaults[k]}
 
 
-def _run_folder(run: Run, command: AsyncCommand) -> Path:
-    label = run.label
+def _label(run: Run, command: AsyncCommand) -> str:
     if command.exchange == "pairs":
-        label = "pairs" + f"-{command.compressor}" * bool(command.compressor)
-    elif command.exchange == "islands":
-        label = f"islands-{label}"
-    return Path(run.output) / run.experiment / f"async-{label}-s{run.seed}"
+        return "async-pairs" + f"-{command.compressor}" * bool(command.compressor)
+    if command.exchange == "islands":
+        return f"async-islands-{run.label}"
+    return f"async-{run.label}"
+
+
+def _run_folder(run: Run, command: AsyncCommand) -> Path:
+    return find_or_name(run, _label(run, command))
 
 
 # --- one worker ---
@@ -535,7 +541,7 @@ def _save_report(command: AsyncCommand, run, task, data, folder: Path, console) 
     staleness = results.staleness(run, folder)
     last = metrics[-1]
     summary = {
-        "label": folder.name.removesuffix(f"-s{run.seed}"),
+        "label": _label(run, command),
         "algorithm": run.algorithm.name,
         "steps": last["step"],
         **of_classes(last, data.train),

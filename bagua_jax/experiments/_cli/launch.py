@@ -213,7 +213,7 @@ def _launch_elastic(command: LaunchCommand) -> int:
         return _supervise_elastic(command, words, workers, top / "processes", seats)
     except KeyboardInterrupt:  # the supervisor has said what is lost
         _notify("interrupted." + " Other hosts go on." * bool(command.join))
-        return base.FAILED
+        return base.INTERRUPTED
 
 
 def _supervise_elastic(

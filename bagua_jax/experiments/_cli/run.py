@@ -70,7 +70,7 @@ def execute(command: RunCommand) -> base.Outcome:
     from bagua_jax import processes
     from bagua_jax.experiments._jobs import attempts, supervise
     from bagua_jax.experiments._reuse import questions
-    from bagua_jax.experiments._setup.data import inputs
+    from bagua_jax.experiments._setup.data import inputs, partitions
     from bagua_jax.experiments._step import devices, evaluation, program
     from bagua_jax.experiments._train import checks, progress, train
     from bagua_jax.processes import _shared_folder
@@ -108,7 +108,7 @@ def execute(command: RunCommand) -> base.Outcome:
         lambda: questions.require_answers(map(find, runs), **flags), RunError
     )
 
-    console.print(title := headline(config, task.title))
+    console.print(title := headline(config, partitions.title_of(runs)))
     for note in notes:
         console.print(note, soft_wrap=True)
     if config.sweep:
@@ -186,14 +186,15 @@ def execute(command: RunCommand) -> base.Outcome:
 
 def _runs_of(config: ExperimentConfig, noted: Noted) -> tuple[Run, ...]:
     from bagua_jax.experiments._costs import clock as _clock
-    from bagua_jax.experiments._setup import unused_settings
+    from bagua_jax.experiments._setup import own_optimizers
     from bagua_jax.experiments._train import checks
 
     if config.where == "processes":  # their devices are made once
         config = own_fields.shared(config, "where: processes", ["workers"])
     runs = _clock.valid_runs(config, noted)
     for algorithm in () if noted.errors else config.algorithms:
-        unused_settings.warn_of(algorithm, config)
+        with noted:
+            own_optimizers.require_equal(algorithm, config)
     checks.tell_of_nodes(runs)
     return runs
 

@@ -136,8 +136,8 @@ def execute(command: SweepCommand) -> base.Outcome:
     from bagua_jax.experiments._costs import clock
     from bagua_jax.experiments._reports import sweep as tables
     from bagua_jax.experiments._reuse import decisions
-    from bagua_jax.experiments._setup import catalog, unused_settings
-    from bagua_jax.experiments._setup.data import inputs
+    from bagua_jax.experiments._setup import catalog, own_optimizers
+    from bagua_jax.experiments._setup.data import inputs, partitions
     from bagua_jax.experiments._train import checks
 
     found: dict[Path, Run] = {}
@@ -151,10 +151,12 @@ def execute(command: SweepCommand) -> base.Outcome:
         own = sweep.for_algorithm(config, algorithm, grid)
         for note in () if command.part else notes_on_grid(algorithm, grid, own):
             console.print(note, soft_wrap=True)
-        is_warned = bool(command.part)
         points = sweep.points(own, command.draws, config.seed)
         for chosen, run in _settings(config, place, points):
             run = clock.timed(run)
+            if not command.report_only:  # a run's identity lacks what it does not get
+                with noted:
+                    own_optimizers.require_equal(chosen.algorithms[place], chosen)
             arguments = run.identity["algorithm"] | {"seed": None}
             setting = repr(run.identity | {"seed": None, "algorithm": arguments})
             if setting not in tried:  # find invalid settings before the first run
@@ -163,10 +165,6 @@ def execute(command: SweepCommand) -> base.Outcome:
                     if not command.report_only:  # stored runs may be refused today
                         own_fields.require_timed(chosen.algorithms[place], chosen)
                         catalog.try_out(run)
-                if not is_warned:
-                    is_warned = unused_settings.warn_of(
-                        chosen.algorithms[place], chosen
-                    )
                 firsts.setdefault(run.label, (chosen, run))
             run = _as_stored(run)
             if is_joined:
@@ -238,7 +236,7 @@ def execute(command: SweepCommand) -> base.Outcome:
     if command.launcher == "slurm":
         return base.Outcome(_submit(command, config, runs, own_configs, console))
     if command.launcher == "here":
-        titles = (inputs.task_of(of_task[0]).title for of_task in by_task.values())
+        titles = map(partitions.title_of, by_task.values())
         console.print(f"Task: {'; '.join(dict.fromkeys(titles))}", soft_wrap=True)
         failures = sweep_runs.train_runs(runs, console)
     else:

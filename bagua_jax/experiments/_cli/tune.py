@@ -117,7 +117,7 @@ def main(command: TuneCommand) -> int:
         traffic,
     )
     from bagua_jax.experiments._reuse import questions
-    from bagua_jax.experiments._setup import own_fields, unused_settings
+    from bagua_jax.experiments._setup import own_fields, own_optimizers
     from bagua_jax.experiments._setup.data import inputs
     from bagua_jax.experiments._setup.networks import network_of
     from bagua_jax.experiments._step import devices
@@ -128,7 +128,7 @@ def main(command: TuneCommand) -> int:
     devices.prepare_host_devices(dataclasses.replace(config, workers=most, per_node=1))
     config = own_fields.shared(config, "tune")
     for algorithm in config.algorithms if command.target is not None else ():
-        unused_settings.warn_of(algorithm, config)
+        own_optimizers.require_equal(algorithm, config)
     layout: Any = {"per_node": per_node, "ports": command.ports, "gpu": gpu or "h100"}
     network = network_of(command.network, config.workers, **layout)
     task, data = inputs.task_of(config), inputs.data_of(config)

@@ -11,17 +11,22 @@ class Arguments(dict[str, Any]):
     Attributes:
         given: names that the config sets. The others have defaults.
         computed: the values of the formulas that gave whole numbers, by their text.
+        replaced: the defaults of those that come from the experiment's optimizer.
     """
+
+    replaced: Mapping[str, Any] = {}
 
     def __init__(
         self,
         values: Mapping[str, Any],
         given: Iterable[str] = (),
         computed: Mapping[str, float] | None = None,
+        replaced: Mapping[str, Any] | None = None,
     ):
         super().__init__(values)
         self.given = frozenset(given)
         self.computed = dict(computed or {})
+        self.replaced = dict(replaced or {})
 
     def copy(self) -> "Arguments":
         """Return a copy that keeps the attributes."""

@@ -2,15 +2,17 @@
 
 import contextlib
 import dataclasses
+import difflib
 import importlib.resources
 import inspect
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
 from bagua_jax._internal.old_versions.runs import old_defaults
+from bagua_jax._internal.text import decoding
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._config.conditions import Conditions
 from bagua_jax.experiments._config.experiment import LENGTHS, ExperimentConfig, Run
@@ -28,6 +30,7 @@ from bagua_jax.experiments._config.strict_yaml import (
     MAX_BYTES,
     line_of,
     read_yaml,
+    split_at_commas,
     write_yaml,
 )
 from bagua_jax.experiments._config.types import parse_dataclass
@@ -37,12 +40,18 @@ from bagua_jax.experiments.config.messages import (
     unknown,
 )
 
-_Further = Callable[[ExperimentConfig], None]
+_Further = Callable[[ExperimentConfig, Collection[str]], None]
 # They replace required fields with a mistake, so that the others can be checked.
 _STAND_INS = {
     "experiment": "experiment",
     "task": "quadratic",
     "algorithms": (AlgorithmConfig("gradient_allreduce"),),
+}
+# The rules for these fields also depend on a field that their messages do not name.
+_ALSO_DEPENDS_ON = {
+    "placement": "workers",
+    "eval_every": "seconds",
+    "rounds": "seconds",
 }
 
 
@@ -93,9 +102,16 @@ def load_checked(source: str | Path, further: _Further | None) -> ExperimentConf
     path = _find(source)
     try:
         with open(path, "rb") as file:  # the path may be /dev/zero: limit the size
-            text = file.read(MAX_BYTES + 1).decode("utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{source}: cannot be read: {error}.") from None
+            content = file.read(MAX_BYTES + 1)
+        if len(content) > MAX_BYTES:
+            raise ValueError(
+                f"{source}: is longer than {MAX_BYTES:,} bytes; configs are short."
+            )
+        text = decoding.text_of(content, source, is_table=False)
+    except OSError as error:
+        raise ConfigError(f"{source}: cannot be read: {error.strerror}.") from None
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
     raw = old_defaults.today(read_yaml(text, str(source)), path)
     try:
         return parse_checked(raw, further)
@@ -142,7 +158,7 @@ def parse_checked(raw: Any, further: _Further | None) -> ExperimentConfig:
     Args:
         raw: the content of a YAML file.
         further: if there are mistakes, it gets the config without those fields and
-            entries, and raises its own.
+            entries, and the names of those fields. It raises its own mistakes.
     """
     if isinstance(raw, str | list):
         kind = "text" if isinstance(raw, str) else "a list"
@@ -153,16 +169,28 @@ def parse_checked(raw: Any, further: _Further | None) -> ExperimentConfig:
     if not isinstance(raw, dict):
         return parse_dataclass(ExperimentConfig, raw, "")
     noted = Noted()
-    fields = _without_dumped_steps(raw)
+    fields = with_swept_task(_without_dumped_steps(raw), raw.get("sweep"))
     if "algorithms" in fields:
         fields = fields | {"algorithms": _valid_entries(fields["algorithms"], noted)}
-    config = _of_valid_fields(fields, noted)
+    config, faulty = _of_valid_fields(fields, noted)
     if config and not noted.errors:
         return config
+    if config and config.algorithms is _STAND_INS["algorithms"]:
+        faulty.add("algorithms")
     if config and further:
         with contextlib.suppress(Exception), noted:  # the first mistakes are certain
-            further(config)
+            further(config, faulty)
     raise noted.error()
+
+
+def with_swept_task(raw: dict[Any, Any], grid: Any) -> dict[Any, Any]:
+    """Give a config without a task the first one of its grid."""
+    tasks = grid.get("task") if isinstance(grid, dict) else None
+    if isinstance(tasks, dict):  # as in a sweep of W&B
+        tasks = tasks.get("values")
+    if isinstance(tasks, str):
+        tasks = [task.strip() for task in split_at_commas(tasks)]
+    return {"task": tasks[0]} | raw if tasks and isinstance(tasks, list) else raw
 
 
 def _valid_entries(raw: Any, noted: Noted) -> tuple[AlgorithmConfig, ...]:
@@ -175,26 +203,50 @@ def _valid_entries(raw: Any, noted: Noted) -> tuple[AlgorithmConfig, ...]:
     return tuple(valid) or _STAND_INS["algorithms"]
 
 
-def _of_valid_fields(raw: dict[Any, Any], noted: Noted) -> ExperimentConfig | None:
-    """Note the mistakes in a config, and leave their fields out until it is valid."""
+def _of_valid_fields(
+    raw: dict[Any, Any], noted: Noted
+) -> tuple[ExperimentConfig | None, set[str]]:
+    """Note the mistakes in a config, and leave their fields out until it is valid.
+
+    Returns:
+        The config of the other fields, and the fields whose values are not known.
+    """
+    names = {field.name for field in dataclasses.fields(ExperimentConfig)}
+    absent = sorted(names - raw.keys())
+    misspelled = {
+        name
+        for key in raw.keys() - names
+        for name in difflib.get_close_matches(str(key)[:100], absent, 1, cutoff=0.7)
+    }
     left_out: set[Any] = set()
     while True:
         fields = {key: value for key, value in raw.items() if key not in left_out}
         fields |= {key: x for key, x in _STAND_INS.items() if key in left_out}
+        unknown = misspelled | (left_out & names)
         try:
-            return _parse_fields(fields)
+            return _parse_fields(fields), unknown
         except ConfigError as error:
             errors = each_of(error)
-        # A rule about two fields may be broken only by the default of one of them.
-        defaulted = left_out & {field.name for field in dataclasses.fields(Conditions)}
         for each in errors:
-            if not defaulted & {*re.findall(r"\w+", str(each))}:
+            if _field_of(each) not in names or not _follows_from(each, unknown):
                 noted.add(each)
-        named = {re.split(r"[.:\[]| = ", str(each))[0] for each in errors}
+        named = {*map(_field_of, errors)}
         faulty = {key for key in (*raw, *_STAND_INS) if str(key) in named}
         if faulty <= left_out:
-            return None
+            return None, unknown
         left_out |= faulty
+
+
+def _field_of(error: ConfigError) -> str:
+    return re.split(r"[.:\[]| = ", str(error))[0]
+
+
+def _follows_from(error: ConfigError, unknown: set[str]) -> bool:
+    """Return whether a rule may be broken only by the default of an unknown field."""
+    field = _field_of(error)
+    named = {*re.findall(r"\w+", str(error)), _ALSO_DEPENDS_ON.get(field)}
+    of_rules = {x.name for x in dataclasses.fields(Conditions)}
+    return field in unknown or bool(unknown & of_rules & named)
 
 
 def _parse_fields(raw: dict[str, Any]) -> ExperimentConfig:

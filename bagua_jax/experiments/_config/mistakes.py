@@ -1,10 +1,14 @@
 """Report all mistakes of a config in one error. This does not import jax."""
 
 import contextlib
-from collections.abc import Iterator, Sequence
+import copy
+from collections.abc import Collection, Iterator, Sequence
 from types import TracebackType
+from typing import NoReturn, TypeVar
 
 from bagua_jax.experiments.config.messages import NEXT_MISTAKE, ConfigError
+
+_Config = TypeVar("_Config")
 
 
 class Several(ConfigError):
@@ -21,6 +25,26 @@ class Several(ConfigError):
         return Several, (self.errors,)
 
 
+class _Unchecked(ConfigError):
+    """A check needs a field that has a mistake, so it has no result."""
+
+
+def with_unknown(config: _Config, fields: Collection[str]) -> _Config:
+    """Return a config whose faulty fields end each check that reads them.
+
+    :class:`Noted` notes nothing for such a check, so a default in the place of a wrong
+    value cannot cause a further mistake.
+    """
+
+    def end(_: object) -> NoReturn:
+        raise _Unchecked
+
+    partial = copy.copy(config)
+    kind = type("Partial", (type(config),), dict.fromkeys(fields, property(end)))
+    object.__setattr__(partial, "__class__", kind)
+    return partial
+
+
 def each_of(error: ConfigError) -> Sequence[ConfigError]:
     """Return the single mistakes of an error."""
     return error.errors if isinstance(error, Several) else [error]
@@ -34,6 +58,8 @@ class Noted:
 
     def add(self, error: ConfigError) -> None:
         """Note a mistake, unless it is known, as one that all entries share."""
+        if isinstance(error, _Unchecked):
+            return
         known = {*map(str, self.errors)}
         self.errors += [x for x in each_of(error) if str(x) not in known]
 

@@ -27,7 +27,9 @@ def fields_of_call(cls: type, raw: Any) -> Any:
     if not call or call.name.lower() != cls.__name__.lower():
         return raw
     positions = dict(enumerate(f.name for f in dataclasses.fields(cls)))
-    return {positions.get(key, str(key)): value for key, value in call.arguments.items()}
+    return {
+        positions.get(key, str(key)): value for key, value in call.arguments.items()
+    }
 
 
 def parse_dataclass(cls: type, raw: Any, path: str) -> Any:

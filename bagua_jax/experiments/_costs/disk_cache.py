@@ -60,7 +60,7 @@ def once(parts: RunParts, arguments: object, count: Callable[[], Any]) -> Any:
 
 
 def _is_only_ours(parts: RunParts) -> bool:
-    """Return whether no code, file or variable of the user's can change the algorithm."""
+    """Return whether no code, file or variable of the user's can change the costs."""
     settings = parts.run.identity | {"task": ""}
     factory = catalog.entry(parts.run.algorithm.name).factory
     texts = [*own_code.texts_in(settings["algorithm"])]

@@ -36,7 +36,12 @@ from bagua_jax.experiments._config.arguments import Arguments
 from bagua_jax.experiments._config.methods import WaitingAlgorithm
 from bagua_jax.experiments._config.mistakes import together
 from bagua_jax.experiments._config.types import fields_of_call
-from bagua_jax.experiments._setup import argument_kinds, formulas, resetting
+from bagua_jax.experiments._setup import (
+    argument_kinds,
+    formulas,
+    own_optimizers,
+    resetting,
+)
 from bagua_jax.experiments._setup.lookup import entry, parameters, uses_optimizer
 from bagua_jax.topologies import Topology
 
@@ -60,6 +65,7 @@ def resolve_algorithm(algorithm: AlgorithmConfig, config: _Config) -> AlgorithmC
     wait = written_wait
     values: dict[str, Any] = {}
     computed: dict[str, float] = {}
+    inherited = own_optimizers.inherited(algorithm, config)
     with together() as noted:
         _refuse_a_second_optimizer(algorithm)
         with noted:
@@ -75,8 +81,8 @@ def resolve_algorithm(algorithm: AlgorithmConfig, config: _Config) -> AlgorithmC
         if config._resets_in_steps:
             resetting.require_rounds(algorithm, known, given, wait)
         for name, parameter in known.items():
-            if name in given:
-                with noted:
+            with noted:
+                if name in given:
                     value = given[name]
                     path = f"{where}.{name}"
                     # An int shapes the program, so its formula is computed at once.
@@ -84,15 +90,19 @@ def resolve_algorithm(algorithm: AlgorithmConfig, config: _Config) -> AlgorithmC
                         computed[value] = _whole_number(value, config, path)
                         value = computed[value]
                     values[name] = _checked(value, parameter, path)
-            elif supplied := _from_the_config(name, algorithm, config):
-                values |= supplied
-            elif parameter.default is not inspect.Parameter.empty:
-                values |= _written_default(parameter)
-            elif not _is_among(name, misspelled):  # that is one mistake, and not two
-                noted.add(_missing(algorithm, name, config))
+                elif name in inherited:
+                    values[name] = inherited[name]
+                elif supplied := _from_the_config(name, algorithm, config):
+                    values |= supplied
+                elif parameter.default is not inspect.Parameter.empty:
+                    values |= _written_default(parameter)
+                elif not _is_among(name, misspelled):  # that is one mistake, not two
+                    raise _missing(algorithm, name, config)
     if wait:
         algorithm = dataclasses.replace(WaitingAlgorithm(**vars(algorithm)), _wait=wait)
-    arguments = Arguments(values, given, computed=computed)
+    defaults = {name: known[name].default for name in inherited}
+    replaced = {k: x for k, x in defaults.items() if x is not inspect.Parameter.empty}
+    arguments = Arguments(values, given, computed=computed, replaced=replaced)
     return dataclasses.replace(algorithm, arguments=arguments)
 
 

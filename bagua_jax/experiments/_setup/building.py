@@ -368,7 +368,13 @@ def _model_of(run: Run) -> optax.Params:
 
 
 def fault(run: Run, error: Exception) -> ConfigError | None:
-    """Name the field of a custom method that has caused an error of JAX, if any."""
+    """Name the known cause of an error of JAX: the memory, or a custom method."""
+    if isinstance(error, MemoryError) or "RESOURCE_EXHAUSTED" in str(error):
+        cause = str(error).partition("\n")[0].removeprefix("RESOURCE_EXHAUSTED: ")
+        return ConfigError(
+            f"the run needs more memory than there is: {cause.rstrip('.')}. "
+            "Use a smaller model, fewer workers, or a smaller batch_size."
+        )
     found = method_faults.find(endless(run), error, relaxation, lambda: _model_of(run))
     return ConfigError(f"algorithms.{run.label}: {found}") if found else None
 

@@ -282,7 +282,9 @@ def _by_name(kind: str, written: Any) -> dict[Any, Any]:
         return {}
     positions = dict(enumerate(_parameters(kind, section)))
     by_position = {positions.get(k, k): x for k, x in section.items() if type(k) is int}
-    return {k: x for k, x in section.items() if type(k) is not int} | nested(by_position)
+    return {k: x for k, x in section.items() if type(k) is not int} | nested(
+        by_position
+    )
 
 
 def _renamed(old: Any, kind: str, name: Any, path: str) -> Any:

@@ -182,13 +182,14 @@ def for_algorithm(
     Raises:
         ConfigError: with the full path, if the grid names an argument without it.
     """
-    from bagua_jax.experiments._setup import catalog
+    from bagua_jax.experiments._setup import catalog, own_optimizers
 
     full_paths.require(config, grid)
     at = f"algorithms.{algorithm.label}."
     found = fields_of(algorithm.label, grid, (a.label for a in config.algorithms))
     uses_optimizer = catalog.uses_optimizer(algorithm)
     has_rate = uses_optimizer or "learning_rate" in catalog.parameters(algorithm.name)
+    taken = own_optimizers.taken(algorithm)
     own = {}
     for path, written in found.items():
         if path.partition(".")[0] != "optimizer":
@@ -198,7 +199,8 @@ def for_algorithm(
         if target in found:
             continue
         key = path.partition(".")[2].partition(".")[0]
-        if uses_optimizer and _is_inherited(algorithm, key):
+        fields = [key] if key else re.findall(r"\w+", str(written))  # or alternatives
+        if (uses_optimizer and _is_inherited(algorithm, key)) or taken & {*fields}:
             own[path] = written
         elif has_rate and f"{path}.".startswith("optimizer.learning_rate."):
             own[target] = written

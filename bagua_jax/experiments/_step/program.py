@@ -223,6 +223,7 @@ def over_workers(
 def initial_params(run: Run, task: Task) -> Any:
     """Return the parameters of one worker before the first step, on the host."""
     made = seeded.call(task.init, jax.random.key(run.seed))
+    jax.block_until_ready(made)  # it raises if memory is short, where device_get hangs
     return float64.cast(run, jax.device_get(made))
 
 

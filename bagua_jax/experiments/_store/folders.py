@@ -24,6 +24,7 @@ All files but environment.json, log.txt and .failure have checksums:
 
 import contextlib
 import functools
+import glob
 import json
 import math
 import os
@@ -76,6 +77,7 @@ __all__ = [
     "RunFolder",
     "Stored",
     "find",
+    "find_or_name",
     "holding",
     "is_named_after",
     "locked",
@@ -232,6 +234,34 @@ def find(run: Run, folder: Path | None = None) -> Run:
             if found[-1][0] == (True, math.inf):
                 break
     return max(found, key=lambda pair: pair[0])[1] if found else run
+
+
+def find_or_name(run: Run, label: str) -> Path:
+    """Return the folder of an asynchronous run, which need not exist yet.
+
+    It is ``<label>-s<seed>``, so that other commands can name its store. If another
+    run has that folder, the name gets the hash of the settings, as for other runs.
+    """
+    top = Path(run.output) / run.experiment
+    plain = top / f"{label}-s{run.seed}"
+    hashed = top / names.folder_name(label, names.hashed(run.identity))
+    nfs.refresh(plain)
+    others = top.glob(f"{glob.escape(label)}-{'[0-9a-f]' * 8}-s{run.seed}")
+    for place in sorted(others):
+        if _holds(place, run) or place == hashed:
+            return place
+    return hashed if _holds(plain, run) is False else plain
+
+
+def _holds(folder: Path, run: Run) -> bool | None:
+    """Return whether an asynchronous run is in a folder; ``None`` if nothing tells."""
+    with contextlib.suppress(ConfigError, RunError):  # `opened` reports them
+        if stored := read_run(folder):
+            return _as_stored(run, stored.run) is not None
+        for path in folder.glob("steps-*.jsonl"):  # single workers write no config
+            for record in integrity.peek(path)[:1]:
+                return record.get("run", run.key) == run.key
+    return None
 
 
 def _as_stored(run: Run, stored: Run) -> Run | None:

@@ -95,6 +95,7 @@ def earlier(run: Run, folder: Path) -> list[Run]:
     for version in old_defaults.earlier_versions(folder):
         then = old_defaults.as_in(version, config, unset)
         then = old_defaults.with_its_ids(version, then, folder)
+        then = old_defaults.without_inheritance(version, then, arguments.replaced)
         (old,) = then["algorithms"]
         fields = {k: then.get(k) for k in _FIELDS if then.get(k) != config.get(k)}
         others = {k: x for k, x in old.items() if x != entry.get(k)}

@@ -59,6 +59,7 @@ DEFAULTS = (
 )
 """They apply in this order, so a later row also completes the value of an earlier."""
 
+_INHERITED_SINCE = "0.18"  # a method that is its own optimizer gets the config's decay
 _FIRST = "0.1.0"  # it wrote format 1, and called itself 0.2.0
 _STAMP = re.compile(r"^# bagua-jax (\S+), format (\d+), run \w+\r?$", re.MULTILINE)
 _NOTED_VERSION = re.compile(r"^# has the meaning of version: (\S+)", re.MULTILINE)
@@ -114,7 +115,8 @@ def _meant_by(text: str, folder: Path) -> str:
 def earlier_versions(folder: Path) -> tuple[str, ...]:
     """Return the versions that may have begun a run, if a default has changed since."""
     version = files.begun_by(folder)
-    if not version or not any(files.is_before(version, x.changed_in) for x in DEFAULTS):
+    changes = _INHERITED_SINCE, *(row.changed_in for row in DEFAULTS)
+    if not version or not any(files.is_before(version, x) for x in changes):
         return ()
     return (version, _FIRST) if version == files.UNSTAMPED else (version,)
 
@@ -162,6 +164,15 @@ def with_its_ids(
     if ids and isinstance(task, str) and files.is_before(version, row.changed_in):
         return {**config, "task": _task_with_default(task, row)}
     return dict(config)
+
+
+def without_inheritance(
+    version: str, config: Mapping[str, Any], defaults: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Restore the defaults that the experiment's optimizer did not replace yet."""
+    (entry,) = config["algorithms"]
+    restored = defaults if files.is_before(version, _INHERITED_SINCE) else {}
+    return {**config, "algorithms": [{**entry, **restored}]}
 
 
 def _with_default(

@@ -212,12 +212,12 @@ def _argument_rows(thing: Callable[..., Any], docs: dict[str, str]):
 
 def _format_default(value: Any) -> str:
     """Write a default as a config does."""
+    if hasattr(value, "facts"):  # a compressor, which is a named tuple
+        return value.facts.name
     if isinstance(value, tuple):
         return f"[{', '.join(map(_format_default, value))}]"
     if inspect.isfunction(value):
         return "built in"  # only Python can pass a function
-    if hasattr(value, "facts"):
-        return value.facts.name
     return getattr(value, "__name__", None) or str(value) or '""'
 
 

@@ -109,10 +109,10 @@ def _has_own(algorithm: Any, flag: str) -> bool:
         return True
     if "learning_rate" not in algorithm.arguments:
         return False
-    from bagua_jax.experiments._setup import catalog, unused_settings  # imports jax
+    from bagua_jax.experiments._setup import catalog, own_optimizers  # imports jax
 
-    if name in unused_settings.FIELDS and name not in algorithm.arguments:
-        return False  # the run warns, as it does for the config's value
+    if name in own_optimizers.FIELDS and name not in algorithm.arguments:
+        return False  # it gets the value, as it gets the config's
     # A user's module is imported only after the devices are made.
     is_chained = ":" not in algorithm.name and catalog.uses_optimizer(algorithm)
     return flag == "optimizer.learning-rate" or not is_chained

@@ -36,11 +36,16 @@ from bagua_jax.experiments._config import (
     given_objects,
 )
 from bagua_jax.experiments._config import keywords as _keywords
-from bagua_jax.experiments._config.files import dump_to_run, load_checked, parse_checked
+from bagua_jax.experiments._config.files import (
+    dump_to_run,
+    load_checked,
+    parse_checked,
+    with_swept_task,
+)
 from bagua_jax.experiments._config.methods import optimizer_to_dict
 from bagua_jax.experiments._digests import code
 from bagua_jax.experiments._reuse import sources
-from bagua_jax.experiments._setup import catalog, sweep, unused_settings
+from bagua_jax.experiments._setup import catalog, own_optimizers, sweep
 from bagua_jax.experiments._step import devices
 from bagua_jax.experiments._store import folders
 from bagua_jax.experiments.config.messages import ConfigError, RunError, quote
@@ -75,13 +80,14 @@ def run(
             in the place of any ``module:name``. An ``optimizer`` without a name changes
             that of the config. ``sweep`` adds fields to the config's grid, and
             ``sweep=None`` runs the config without its grid. A learning rate may be an
-            optax schedule. ``task`` may be a problem of ``theory.from_loss``, which
-            sets ``workers``, ``sharding`` and ``batch_size``; a keyword or a grid may
-            change the last. Its batches are drawn with replacement, except under
-            ``local_epochs``. Its metrics are ``gap``, ``distance_to_optimum``, ``loss``
-            and ``gradient_norm_sq``. The ``floor`` of ``theory.predict`` is the mean of
-            that distance's square, plus ``consensus/distance_sq`` if the workers'
-            models differ.
+            optax schedule. ``task`` may be a problem of ``theory.from_loss`` or
+            ``theory.quadratic``, which sets ``workers``, ``sharding`` and
+            ``batch_size``; a keyword or a grid may change the last. Its batches are
+            drawn with replacement, except under ``local_epochs``. A quadratic starts at
+            0, and its ``sigma`` is the noise of one sample. The metrics are ``gap``,
+            ``distance_to_optimum``, ``loss`` and ``gradient_norm_sq``. The ``floor`` of
+            ``theory.predict`` is the mean of that distance's square, plus
+            ``consensus/distance_sq`` if the workers' models differ.
 
     Returns:
         The runs, in the order of the algorithms and then of the grid. In a sweep a run
@@ -191,14 +197,14 @@ def _may_write_calls(
 
 
 def _warn_of_an_unused_optimizer(config: ExperimentConfig) -> None:
-    """Warn if no algorithm needs the keyword, unless a run will say so itself."""
+    """Warn if no algorithm needs the keyword."""
     for algorithm in config.algorithms:
         takes = {*catalog.entry(algorithm.name)._declared.takes} - {
             *algorithm.arguments
         }
         is_used = catalog.uses_optimizer(algorithm) or "learning_rate" in takes
         inherits = not algorithm.optimizer or algorithm.optimizer._written is not None
-        if (is_used and inherits) or unused_settings.of(algorithm, config):
+        if (is_used and inherits) or own_optimizers.inherited(algorithm, config):
             return
     labels = ", ".join(algorithm.label for algorithm in config.algorithms)
     warn(
@@ -229,7 +235,7 @@ def _read_config(source: object, fields: Mapping[str, object]) -> ExperimentConf
         )
     missing = {k: fields[k] for k in fields.keys() & {"task", "algorithms"}}
     raw = {"experiment": "experiment"} | missing | source
-    return parse_checked(raw, further_mistakes)
+    return parse_checked(with_swept_task(raw, fields.get("sweep")), further_mistakes)
 
 
 def _pop_section(fields: dict[str, Any], section: str) -> dict[str, Any]:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 USAGE = 2
 FAILED = 1
+INTERRUPTED = 130  # 128 + SIGINT, as shells report Ctrl-C
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 import dataclasses
 import operator
-from collections.abc import Mapping, Set
+from collections.abc import Collection, Mapping, Set
 
 from tyro.conf import Suppress
 
@@ -19,7 +19,7 @@ from bagua_jax.experiments._config.experiment import (
     lengths,
     with_batches_unset,
 )
-from bagua_jax.experiments._config.mistakes import together
+from bagua_jax.experiments._config.mistakes import together, with_unknown
 from bagua_jax.experiments._setup.overrides import is_schedule
 from bagua_jax.experiments._setup.sweep import grid_of
 from bagua_jax.experiments.config.messages import ConfigError
@@ -39,8 +39,8 @@ def as_flags(command: str, config: ExperimentConfig) -> ExperimentConfig:
     return _InRealTime(**vars(config)) if command == "async" else config
 
 
-def further_mistakes(config: ExperimentConfig) -> None:
-    """Raise the mistakes in the task and the entries of a config that has others."""
+def further_mistakes(config: ExperimentConfig, faulty: Collection[str]) -> None:
+    """Raise the mistakes in the task and the entries that need no faulty field."""
     from bagua_jax.experiments import tasks  # these import jax
     from bagua_jax.experiments._setup import catalog
 
@@ -49,9 +49,10 @@ def further_mistakes(config: ExperimentConfig) -> None:
         with noted:
             _secrets.refuse(config)
             tasks._find(config.task)
-        for algorithm in () if config.sweep else config.algorithms:
+        known = with_unknown(config, faulty)
+        for algorithm in () if known.sweep else known.algorithms:
             with noted:  # a grid could have given it the arguments that it lacks
-                catalog.check_names(algorithm, config)
+                catalog.check_names(algorithm, known)
 
 
 def defaults(

@@ -67,7 +67,7 @@ def interruptible() -> None:
 
 def _exit_on_interrupt(number: int, frame: object) -> None:
     os.write(2, _INTERRUPTED_MESSAGE)
-    os._exit(1)
+    os._exit(128 + number)
 
 
 _INTERRUPTED_MESSAGE = b"bagua-jax: interrupted.\n"

@@ -86,6 +86,7 @@ def test_a_variable_gives_the_run_of_its_value(name, monkeypatch):
         {"sharding": "mine:split(login=X)"},
         entry("decentralized", topology="X/graph.csv"),
         entry("ef_sgd", compressor="mine:codec(login=X)"),
+        entry("ef_sgd", compressor="chain({name: mine:codec, login: X})"),
         {"optimizer": {"name": "mine:optimizer", "login": "X"}},
     ],
     ids=str,

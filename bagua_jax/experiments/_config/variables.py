@@ -17,6 +17,7 @@ import functools
 import hashlib
 import json
 import os
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -40,6 +41,7 @@ _READ_BY_US = (
     *("compressor", "topology", "aggregator", "memory", "learning_rate"),
     *("optimizer", "outer_optimizer", "inner_optimizer"),
 )
+_OWN_NAME = re.compile(r"\w:[A-Za-z_]")
 _HASH_ROUNDS = 200_000  # as for a stored password, so that guessing it is slow
 
 
@@ -117,7 +119,8 @@ def _text(text: str, key: object) -> str:
         return text
     head, bracket, rest = text.partition("(")
     if not (bracket and (call := split_call(paths.with_values(head) + bracket + rest))):
-        return paths.with_values(text)
+        # A list inside of a call may hold a call of the user's, with its password.
+        return text if _OWN_NAME.search(text) else paths.with_values(text)
     name, written = call
     texts = {
         at: _argument(x, "path" if (key, at) == ("task", 0) else at)

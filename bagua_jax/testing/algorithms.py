@@ -599,6 +599,43 @@ def a_saved_state_continues(case: Case, n: int) -> None:
     chex.assert_trees_all_equal(state[0], restored[0])
 
 
+def a_restart_from_one_device_converges(case: Case, n: int) -> None:
+    """Training reaches its usual result if all workers get the state of one of them.
+
+    Scripts restart like this from ``x[0]``, or from flax's ``unreplicate``.
+    """
+    workers = Workers.simulate(n)
+    loop = training(workers, case)
+    target = targets(n)
+
+    def trained(state: Any, steps: int) -> Any:
+        for _ in range(steps):
+            state = jax.block_until_ready(loop.step(state, target))
+        return state
+
+    def distance(state: Any) -> float:
+        """Return that of the mean model from the optimum, at worst in 20 steps."""
+        found = []
+        for _ in range(20):
+            state = trained(state, 1)
+            models = _rows(stacked(n, case, state[0]), n)
+            found.append(np.abs(models.mean(axis=0) - 1).max())
+        return float(np.max(found))
+
+    def of_first(spec: P, x: jax.Array) -> jax.Array:
+        return x if spec == P() else jnp.repeat(x[:1], n, axis=0)
+
+    before = trained(loop.init(), 101)
+    restarted = jax.tree.map(of_first, loop.specs, before)
+    usual, found = (distance(trained(x, 300)) for x in (before, restarted))
+    floor = case.floor if case.floor < 1 else 0
+    if np.isfinite(usual):  # otherwise another check reports the cause
+        assert found < max(floor, 0.02 + 2 * usual), (
+            f"300 steps after all workers got the state of the first one, the mean "
+            f"model is {found:.3g} off the optimum; without that restart, {usual:.3g}"
+        )
+
+
 def one_worker_trains(case: Case, n: int) -> None:
     """A single worker converges."""
     del n
@@ -667,6 +704,11 @@ CHECKS: Mapping[Callable[[Case, int], None], str] = {
     wrappers_compose: "Support missing leaves (None), as optax does: map over trees.",
     non_finite_values_are_seen: "Do not replace, clip or hide NaNs and infinities.",
     a_saved_state_continues: "Keep everything in the state: no Python counters.",
+    a_restart_from_one_device_converges: "Memories that must agree between workers no "
+    "longer do. Pass recover= to gradients.transform or weights.transform: a function "
+    "(state, restart) -> state. If h must be the workers' mean of h_i, replace h_i by "
+    "restart.with_mean(h_i, h). For gossip, see restart.with_pulls in "
+    "docs/own_algorithm.md.",
     one_worker_trains: "Do not divide by n - 1, or use a missing neighbour.",
     bytes_are_as_stated: "Correct the formula, or see what the compiler changed with "
     "bagua_jax.wire.compare.",

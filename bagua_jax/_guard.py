@@ -10,7 +10,6 @@ the old and the new state are in memory together.
 """
 
 import functools
-import operator
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
@@ -19,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal import replication, traits
+from bagua_jax._internal import facts, replication
 from bagua_jax._internal.replication import AxisName
 from bagua_jax._internal.workarounds.fusion import no_fuse
 from bagua_jax._internal.workarounds.tracing import traced_once
@@ -38,37 +37,23 @@ def off() -> AbstractContextManager:
 
 def unguarded(tx: _Transform) -> _Transform:
     """Return a transform that runs without any guard, and is otherwise the same."""
-    new = tx._replace(update=_wrapped(_unguarded_update, tx.update))
+    known = facts.of(tx)._replace(is_guarded=True)
+    new = tx._replace(update=_wrapped(_unguarded_update, tx.update, known))
     getattr(new, "__dict__", {}).update(getattr(tx, "__dict__", {}))
-    return traits.declare(new, traits.of(tx))
+    return new
 
 
-def guarded(
-    update: _Update, axis_name: AxisName, finish: Callable[[Any], Any] | None = None
-) -> _Update:
+def guarded(update: _Update, axis_name: AxisName) -> _Update:
     """Guard an ``update`` whose result is equal on all workers.
 
     Counters and keys advance in a bad step too. If they depended on the gradients, a
     ``vmap`` over seeds would run both sides of every branch.
-
-    Args:
-        update: of an optax transform.
-        axis_name: the workers' axis.
-        finish: maps the state after every step, good or bad.
     """
-    return _wrapped(_guarded_update, update, axis_name, finish)
-
-
-def guarded_inside(update: _Update) -> _Update:
-    """Declare that an ``update`` leaves its memory to a guarded one that it calls."""
-    return _wrapped(operator.call, update)
+    return _wrapped(_guarded_update, update, axis_name)
 
 
 def for_placement(update: _Update, placement: str, axis_name: AxisName) -> _Update:
-    """Give an algorithm's ``update`` the guard that it needs, unless it has chosen."""
-    chosen = _guarded_update, _unguarded_update, operator.call
-    if getattr(update, "func", None) in chosen:
-        return update
+    """Give the guard of its place to an ``update`` that no builder has guarded."""
     if placement == "local optimizer":
         return _wrapped(_local_update, update)
     return update if placement == "weight" else guarded(update, axis_name)
@@ -89,10 +74,10 @@ def kept(is_good: jax.Array, new: jax.Array, old: jax.Array) -> jax.Array:
 
 def _wrapped(wrapper: _Update, update: _Update, *options: Any) -> _Update:
     bound = functools.partial(wrapper, update, *options)
-    return functools.update_wrapper(bound, update)  # also copies its marks
+    return functools.update_wrapper(bound, update)
 
 
-def _unguarded_update(update: _Update, /, *args, **kwargs) -> Any:
+def _unguarded_update(update: _Update, _: facts.Facts, /, *args, **kwargs) -> Any:
     with off():
         return update(*args, **kwargs)
 
@@ -100,7 +85,6 @@ def _unguarded_update(update: _Update, /, *args, **kwargs) -> Any:
 def _guarded_update(
     update: _Update,
     axis_name: AxisName,
-    finish: Callable[[Any], Any] | None,
     /,
     updates: Any,
     state: Any,
@@ -111,7 +95,7 @@ def _guarded_update(
         result, new = update(updates, state, *args, **kwargs)
     if not _IS_OFF.value and jax.tree.structure(new) == jax.tree.structure(state):
         new = _kept_state(result, new, state, axis_name)
-    return result, finish(new) if finish else new
+    return result, new
 
 
 def _kept_state(result: Any, new: Any, old: Any, axis_name: AxisName) -> Any:

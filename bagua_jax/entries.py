@@ -8,6 +8,7 @@ import optax
 
 from bagua_jax import _docstrings, _guard, traffic
 from bagua_jax._internal import arguments, in_optax
+from bagua_jax._internal.facts import Facts
 from bagua_jax._internal.in_optax import own_momentum as _own_momentum
 from bagua_jax.traffic import Sends
 
@@ -16,6 +17,7 @@ __all__ = [
     "Contract",
     "Entry",
     "Example",
+    "Facts",
     "Family",
     "Late",
     "Placement",
@@ -245,7 +247,7 @@ def algorithm(
     own_momentum: str | None = None,
     overlaps: bool = False,
     wait: Mapping[str, int] | None = None,
-    _corrects: Callable[..., optax.Updates] | None = None,
+    corrects: Callable[..., optax.Updates] | None = None,
     _averages_a_part: bool = False,
     _rate_is_last: bool = False,
     _replaces: Mapping[str, tuple[str, ...]] | None = None,
@@ -283,7 +285,8 @@ def algorithm(
             ``background=True``. Only predicted times depend on it.
         wait: the default of ``wait`` in a config with ``step_seconds``, such as
             ``{"first": 10}``; see docs/asynchrony.md.
-        _corrects: private, for ``fedprox``. It takes all arguments, a gradient, the
+        corrects: for a method of ``weights.transform_around``, whose argument
+            ``optimizer`` a config supplies. It takes all arguments, a gradient, the
             state and the parameters, and returns the gradient for the optimizer.
         _averages_a_part: private. Whether each step averages only a part of the model,
             even inside a node.
@@ -341,7 +344,7 @@ def algorithm(
             check=check_config if own_momentum else check,
             overlaps=overlaps,
             wait=wait,
-            _corrects=_corrects,
+            _corrects=corrects,
             _averages_a_part=_averages_a_part,
             _rate_is_last=_rate_is_last,
             _replaces=_replaces,

@@ -14,7 +14,7 @@ from bagua_jax.buckets import Layout
 from bagua_jax.compressors import Compressor
 from bagua_jax.compressors.compatibility import ErrorFeedback
 from bagua_jax.compressors.numerics import largest_magnitude, randomly_up
-from bagua_jax.primitives import AxisName, Errors, _owned
+from bagua_jax.primitives import AxisName, Errors, _by_array, _owned
 
 __all__ = [
     "ByteErrors",
@@ -52,6 +52,9 @@ def scatter_reduce(
 ) -> tuple[Any, Errors]:
     """Average every bucket of a tree with ``primitives.c_lp_s`` and error feedback.
 
+    Without errors, ``blockwise`` gives each array its own blocks, because nothing would
+    later send an array that a larger neighbour has rounded to zero.
+
     Args:
         tree: this worker's tree.
         errors: the unsent parts of earlier messages, trees like ``tree`` or ``None``.
@@ -68,6 +71,9 @@ def scatter_reduce(
     Communication:
         For each bucket, the same as :func:`bagua_jax.primitives.c_lp_s`.
     """
+    if all(error is None for error in errors) and _by_array.is_needed(plan, compressor):
+        check(-(-max(plan.sizes) // primitives.axis_size(axis_name)))
+        return _by_array.mean(tree, plan, compressor, axis_name), errors
 
     def exchange(x, worker, owner, key=None):
         check(primitives.part_length(x, axis_name))

@@ -17,6 +17,7 @@ __all__ = [
     "agreed",
     "by_mass",
     "mean",
+    "mean_or_zeros",
     "resize",
     "spread",
     "total",
@@ -211,6 +212,22 @@ def mean(tree: Any, workers: int) -> Any:
         return _replicate(np.where(_rows_agree(rows), rows[0], middle), workers)
 
     return jax.tree.map(average, tree)
+
+
+def mean_or_zeros(tree: Any, workers: int) -> Any:
+    """Do :func:`mean`, but give zeros if a worker is lost.
+
+    Use it for memories whose large parts cancel only in the mean over all workers. A
+    worker that subtracts the *mean* message from its own memory keeps its differences
+    from the others for ever. The survivors' mean would be the lost one's differences,
+    which grow with the run. The true mean is small, so zero is the better estimate.
+    """
+
+    def resized(leaf: Leaf) -> jax.Array:
+        average = mean(leaf, workers)
+        return jnp.zeros_like(average) if leaf.gone else average
+
+    return jax.tree.map(resized, tree)
 
 
 def whole(tree: Any) -> Any:

@@ -9,7 +9,7 @@ import optax
 from jax.tree_util import keystr
 from optax.contrib import MuonDimensionNumbers
 
-from bagua_jax._internal import traits
+from bagua_jax._internal import facts
 from bagua_jax._internal.extra_args import on_parts
 
 __all__ = [
@@ -94,7 +94,7 @@ def stacked(
         >>> step(stacked(tx))["layers"].tolist()
         [[[0.0, 2.0], [0.0, 4.0]]]
     """
-    own_traits = traits.of(tx)
+    known = facts.of_parts(tx)
     tx = optax.with_extra_args_support(tx)
     names = (layers,) if isinstance(layers, str) else tuple(layers)
 
@@ -171,7 +171,7 @@ def stacked(
         return new, structure.unflatten(leaves)
 
     new = optax.GradientTransformationExtraArgs(init_fn, update_fn)
-    return traits.declare(new, own_traits)
+    return facts.stated(new, known)
 
 
 def _keys(tree: Any, is_leaf: Callable[[Any], bool] | None = None) -> set[str]:

@@ -10,6 +10,7 @@ the hint gains. Tests hold the hints that make copies round alike, and those of
 import argparse
 import functools
 import importlib
+import inspect
 import re
 import subprocess
 import sys
@@ -43,7 +44,9 @@ def update(name: str, shapes=LARGE, is_simulated=False, **options) -> Program:
     """Return an algorithm's update, with its arguments."""
     workers = Workers.simulate(8) if is_simulated else Workers.devices(2)
     make = algorithms.REGISTRY[name].factory
-    tx = make(axis_name=workers.axis_name, bucket_bytes=2**20, **options)
+    if "bucket_bytes" in inspect.signature(make).parameters:
+        options["bucket_bytes"] = 2**20
+    tx = make(axis_name=workers.axis_name, **options)
     draw = np.random.default_rng(0).standard_normal
     tree = [draw((workers.num_workers, *shape), np.float32) for shape in shapes]
     place = workers.spmd(lambda x: x, workers.spec)
@@ -96,6 +99,9 @@ HINTS = {
     ),
     "compressors.topk:zeros_after": mean(C.dct_topk),
     "algorithms._cosine_exchange:zeros_after": of("demo", learning_rate=0.1),
+    "algorithms.powersgd:delay_until": of("powersgd", LARGE * 2),
+    "algorithms.powersgd:materialize": of("powersgd"),
+    "algorithms._one_copy:delay_until": of("low_precision_decentralized", LARGE * 2),
     "algorithms.cocktail_sgd:zeros_after": of("cocktail_sgd"),
     "_internal.workarounds.products:materialize": mean(C.powersgd, 2),
 }

@@ -72,8 +72,8 @@ MUTATIONS = {
     "same key at every step": Mutation(
         "qadam draws the same numbers on every step",
         "bagua_jax/algorithms/qadam.py",
-        "key = jax.random.fold_in(state.key, step)",
-        "key = state.key",
+        "key=jax.random.fold_in(key, t)",
+        "key=key",
         f"{_ALGORITHMS}/test_keys.py -k qadam",
     ),
     "same key in every bucket": Mutation(
@@ -166,14 +166,14 @@ MUTATIONS = {
     "warm-up is a step too long": Mutation(
         "one_bit_adam freezes its variance a step late",
         "bagua_jax/algorithms/one_bit_adam.py",
-        "warm = step <= warmup_steps",
-        "warm = step <= warmup_steps + 1",
+        "is_warm = t <= warmup_steps",
+        "is_warm = t <= warmup_steps + 1",
         f"{_ALGORITHMS}/test_equations.py -k one_bit_adam",
     ),
     "no bias correction": Mutation(
         "qadam uses the raw momentum",
         "bagua_jax/algorithms/qadam.py",
-        "mu_hat = moments.unbiased(mu, b1, step)",
+        "mu_hat = moments.unbiased(mu, b1, t)",
         "mu_hat = mu",
         f"{_ALGORITHMS}/test_trajectories.py -k qadam",
     ),
@@ -208,15 +208,15 @@ MUTATIONS = {
     "bases are not orthogonal": Mutation(
         "powersgd omits Gram-Schmidt",
         "bagua_jax/algorithms/powersgd.py",
-        "lambda p: qr(p)[0]",
-        "lambda p: p / jnp.linalg.norm(p)",
+        "return qr(left)[0]",
+        "return left / jnp.linalg.norm(left)",
         f"{_ALGORITHMS}/test_equations.py -k powersgd",
     ),
     "trackers overshoot": Mutation(
         "diana moves its mean tracker without alpha",
         "bagua_jax/algorithms/diana.py",
-        "mean_tracker + alpha * mean,",
-        "mean_tracker + mean,",
+        "h = optax.tree.add(h, times_alpha(mean, plan))",
+        "h = u",
         f"{_ALGORITHMS}/test_equations.py -k diana",
     ),
     "mass is not divided out": Mutation(
@@ -236,16 +236,16 @@ MUTATIONS = {
     "wrong mixing matrix": Mutation(
         "exact_diffusion uses W, not (I + W)/2",
         "bagua_jax/algorithms/exact_diffusion.py",
-        "ExactDiffusionState, 0.5,",
-        "ExactDiffusionState, 1,",
+        "c + 0.5 * primitives.pull(phi, c / 0.5,",
+        "c + primitives.pull(phi, c,",
         f"{_ALGORITHMS}/test_equations.py -k exact_diffusion",
     ),
     "correction with the wrong sign": Mutation(
-        "d2 and exact_diffusion subtract the last difference",
-        "bagua_jax/algorithms/_diffusion.py",
-        "sent = no_fuse(adapted + correction)",
-        "sent = no_fuse(adapted - correction)",
-        f"{_ALGORITHMS}/test_equations.py -k 'd2 or exact_diffusion'",
+        "d2 subtracts the last difference",
+        "bagua_jax/algorithms/d2.py",
+        "sent = no_fuse(psi + c)",
+        "sent = no_fuse(psi - c)",
+        f"{_ALGORITHMS}/test_equations.py -k d2",
     ),
     "trackers keep their last gradient": Mutation(
         "gradient_tracking does not subtract it",
@@ -349,7 +349,7 @@ MUTATIONS = {
     ),
     "a guard on every fall": Mutation(
         "the guard for restarts also acts on step decay",
-        "bagua_jax/_internal/restarts.py",
+        "bagua_jax/algorithms/rates.py",
         "(now > before) &",
         "(now != before) &",
         f"{_ALGORITHMS}/test_rates.py -k published",

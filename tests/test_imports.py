@@ -698,3 +698,32 @@ def test_every_algorithm_docstring_has_the_required_sections_and_arguments(name:
         assert re.search(
             rf"^    {argument}(, \w+)*: |^    (\w+, )+{argument}", doc, re.M
         ), f"{argument} is not under Args"
+
+
+# The private names that an algorithm's file may use. All else is in the public kit.
+CHECKS_OF_ARGUMENTS = (
+    "_internal.arguments",
+    "_internal.checks",
+    "_internal.in_optax.effects",  # whether a given optimizer has a learning rate
+    "_internal.in_optax.place",  # whether the optimizer in the chain is plain SGD
+    "_internal.outer_sgd",
+    "_internal.warning",
+    "algorithms._kernel_layouts",
+    "compressors._sparse.require_indexable",
+    "primitives._excess",
+    "stacking._unnamed_stack",
+)
+FOR_ALGORITHMS = *CHECKS_OF_ARGUMENTS, "_internal.workarounds"
+ALGORITHM_FILES = sorted({entry.factory.__module__ for entry in REGISTRY.values()})
+
+
+def _private_uses(module: str) -> set[str]:
+    names = {name for _, name in _uses_of(module) if name.startswith("bagua_jax.")}
+    return {name.removeprefix("bagua_jax.") for name in names if "._" in name}
+
+
+def test_algorithms_use_private_names_only_for_checks_and_workarounds():
+    files = [module for module in ALGORITHM_FILES if module in MODULES]
+    assert len(files) > 50
+    used = {name: module for module in files for name in _private_uses(module)}
+    assert {k: x for k, x in used.items() if not k.startswith(FOR_ALGORITHMS)} == {}

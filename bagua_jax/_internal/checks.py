@@ -11,8 +11,10 @@ from bagua_jax._internal import arguments, replication, structures
 from bagua_jax._internal.arguments import *  # noqa: F403
 from bagua_jax._internal.patches.optax_frames import MultiSteps, callers
 from bagua_jax._internal.replication import AxisName
+from bagua_jax._internal.worker_weights import is_one
 
 __all__ = ["require_floats", "require_gradients", "require_one_type", "require_weights"]
+__all__ += ["is_one"]
 __all__ += arguments.__all__
 
 
@@ -44,10 +46,13 @@ def _require_nonempty(tree: Any, caller: str) -> None:
         )
 
 
-def require_same_structure(updates: Any, params: Any, caller: str) -> None:
+def are_alike(updates: Any, params: Any) -> bool:
     # Compare structures, not trees of shapes: a user's class may have no __eq__.
-    found, wanted = map(_structure_and_shapes, (updates, params))
-    if found != wanted:
+    return _structure_and_shapes(updates) == _structure_and_shapes(params)
+
+
+def require_same_structure(updates: Any, params: Any, caller: str) -> None:
+    if not are_alike(updates, params):
         raise ValueError(_mismatch(updates, params, caller))
 
 

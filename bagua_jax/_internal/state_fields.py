@@ -13,7 +13,10 @@ from jax.tree_util import DictKey, GetAttrKey
 
 
 class SharedCopy(str):
-    """The name of a ``model_copy`` that must start equal on all workers."""
+    """The name of a ``model_copy`` that must start equal on all workers.
+
+    If the copies differ in the first update, all workers get their mean.
+    """
 
 
 @dataclasses.dataclass(frozen=True)

@@ -12,7 +12,14 @@ import optax
 from jax.typing import ArrayLike
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import briefings, checks, replication, state_fields, structures
+from bagua_jax._internal import (
+    briefings,
+    checks,
+    remainders,
+    replication,
+    state_fields,
+    structures,
+)
 from bagua_jax._internal.local_steps import (
     LINK_RECORDS,
     Briefing,
@@ -356,6 +363,15 @@ def supplying(
         return moves, CountedState(count, inner)
 
     return optax.GradientTransformationExtraArgs(init, update)
+
+
+def on_own_state(change: Callable[[Any], Any], state: Any) -> Any:
+    """Apply a function to the part of a transform's state that its step sees."""
+    if isinstance(state, CountedState):
+        return state._replace(inner=on_own_state(change, state.inner))
+    if (remainder := remainders.of(state)) is None:
+        return change(state)
+    return remainders.replaced(change(remainders.replaced(state, None)), remainder)
 
 
 def is_asked_by(step: Callable[..., Any], positional: int) -> bool:

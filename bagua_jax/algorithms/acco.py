@@ -7,11 +7,10 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, primitives
-from bagua_jax._internal import precision
-from bagua_jax._internal.in_optax import effects, place
-from bagua_jax.algorithms import _first_update, gradients
+from bagua_jax._internal.in_optax import effects
+from bagua_jax.algorithms import gradients, precision
 from bagua_jax.buckets import DEFAULT_BUCKET_BYTES
-from bagua_jax.entries import Late, algorithm
+from bagua_jax.entries import Facts, Late, algorithm
 from bagua_jax.primitives import AxisName
 
 __all__ = ["ACCOState", "acco"]
@@ -136,16 +135,6 @@ def acco(
         return ACCOState(start, committed, inner.init(committed), first, second)
 
     def step(grads, state, params, plan):
-        if params is None:
-            raise ValueError(
-                f"{caller}: it moves the parameters to an estimate and back, and "
-                "params is None. Call tx.update(updates, state, params)."
-            )
-        cure = "Put it into inner_optimizer, as in optax.adamw(rate, weight_decay=...)."
-        place.require_none_undone(caller, grads, cure)
-        state = _first_update.renewed(
-            state, "committed", params, axis_name, caller="acco"
-        )
         # first and second are mean gradients of earlier steps.
         count, committed, inner_state, first, second = state
         mean = primitives.exact_mean(precision.wide(grads), plan, axis_name=axis_name)
@@ -174,4 +163,13 @@ def acco(
             count, committed, inner_state, second, mean
         )
 
-    return gradients.transform(caller, init, step, axis_name, bucket_bytes)
+    cure = "Put it into inner_optimizer, as in optax.adamw(rate, weight_decay=...)."
+    return gradients.transform(
+        caller,
+        init,
+        step,
+        axis_name,
+        bucket_bytes,
+        facts=Facts(if_undone=cure),
+        model_copy="committed",
+    )

@@ -9,8 +9,8 @@ import optax
 from jax import lax
 
 from bagua_jax import buckets, primitives
-from bagua_jax._internal import checks, precision
-from bagua_jax.algorithms import gradients
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import gradients, precision
 from bagua_jax.compressors.numerics import exponent, largest_magnitude, power_of_two
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName

@@ -5,14 +5,13 @@ from typing import NamedTuple
 import optax
 
 from bagua_jax import buckets
-from bagua_jax._internal import checks, plain_means, traits
+from bagua_jax._internal import checks
 from bagua_jax._internal.arguments import require_integer
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import gradients
+from bagua_jax.algorithms import gradients, shards
 from bagua_jax.compressors import blockwise, minmax_uint8
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.error_feedback import ErrorFeedback, Memory, scatter_reduce
-from bagua_jax.primitives import AxisName, Errors, _by_array
+from bagua_jax.primitives import AxisName, Errors
 
 __all__ = ["ByteGradState", "bytegrad"]
 
@@ -106,21 +105,22 @@ def bytegrad(
     else:
         require_integer(caller, "block", block, 2, 2**31 - 1, "128 suits transformers.")
         compressor = blockwise(8, block)
-    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         return ByteGradState(storage.errors(params, error_feedback))
 
     def step(grads, state, params, plan):
-        if error_feedback == "none" and _by_array.is_needed(plan, compressor):
-            return _by_array.mean(grads, plan, compressor, axis_name), state
-        warn_of_zeros(caller, axis_name, state.error)
-        mean, error = scatter_reduce(
+        shards.warn_of_zeros(caller, axis_name, state.error)
+        # The paper's one statement: u, (d, e) = C_LP_S(g, C, (d, e)), for each bucket.
+        u, error = scatter_reduce(
             grads, state.error, plan, compressor, axis_name=axis_name
         )
-        return mean, ByteGradState(error)
+        return u, ByteGradState(error)
 
-    tx = gradients.transform(caller, init, step, axis_name, bucket_bytes)
-    tx = traits.declare(tx, traits.Traits(hides_nothing=True, stays_finite=True))
-    shared_range = bucket_bytes if error_feedback == "none" and block is None else 0
-    return plain_means.declare(tx, plain_means.share_of(compressor), shared_range)
+    facts = gradients.facts_of_mean(compressor)._replace(
+        hides_nothing=True,
+        stays_finite=True,
+        shared_range=bucket_bytes if error_feedback == "none" and block is None else 0,
+    )
+    return gradients.transform(caller, init, step, axis_name, bucket_bytes, facts=facts)

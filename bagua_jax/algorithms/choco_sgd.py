@@ -7,11 +7,11 @@ import optax
 
 from bagua_jax import buckets, resizing
 from bagua_jax._internal import checks
-from bagua_jax.algorithms import _one_copy, _residuals, weights
+from bagua_jax.algorithms import precision, shards, weights
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, _owned
+from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
 
 __all__ = ["ChocoSGDState", "choco_sgd"]
@@ -29,7 +29,7 @@ class ChocoSGDState(NamedTuple):
 
     def resized(self, like, params, workers):
         """Set all public copies, and therefore their mixture, to the mean copy."""
-        public = _owned.mean(self.public, like.public, workers)
+        public = shards.mean(self.public, like.public, workers)
         count, key = resizing.mean((self.count, self.key), workers)
         zeros = optax.tree.zeros_like((like.residual, like.stamp))
         return ChocoSGDState(count, key, public, public, *zeros)
@@ -109,19 +109,19 @@ def choco_sgd(
 
     def gossip(send, x, public, aggregate, residual):
         message, change = send(x - public, relative=True)
-        disagreement = _residuals.join(aggregate, public, residual) + change
-        aggregate, public, residual = _residuals.split(public + message, disagreement)
+        disagreement = precision.join(aggregate, public, residual) + change
+        aggregate, public, residual = precision.split(public + message, disagreement)
         return x + consensus_step_size * disagreement, public, aggregate, residual
 
-    def recover(state, restart, params):
-        mixing = weights.graph_of(topology, axis_name, caller)().steps[0]
+    def recover(state, restart):
+        graph = weights.graph_of(topology, axis_name, caller)()
 
         def fit(public, aggregate, residual):
-            shift, share = restart.of_shard(axis_name).public_shift(mixing)
-            theirs = _residuals.join(aggregate, public, residual)
+            shift, share = restart.of_shard().public_shift(graph)
+            theirs = precision.join(aggregate, public, residual)
             public = public + shift.astype(theirs.dtype) * theirs
             own = share.astype(theirs.dtype) * theirs
-            aggregate, public, residual = _residuals.split(public, own)
+            aggregate, public, residual = precision.split(public, own)
             return public, aggregate, residual
 
         def fit_all(trees):
@@ -131,7 +131,7 @@ def choco_sgd(
         public, aggregate, residual = restart.if_copy(fit_all, state[2:5])
         return state._replace(public=public, aggregate=aggregate, residual=residual)
 
-    tx = weights.compressed_gossip(
+    return weights.compressed_gossip(
         caller,
         gossip,
         lambda *fields: ChocoSGDState(*fields, stamp=None),
@@ -144,5 +144,5 @@ def choco_sgd(
         bucket_bytes=bucket_bytes,
         seed=seed,
         memory=memory,
+        recover=recover,
     )
-    return _one_copy.recovering(tx, recover, axis_name, caller)

@@ -8,17 +8,15 @@ import optax
 
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks
-from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._internal.workarounds.fusion import zeros_after
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import weights
+from bagua_jax.algorithms import shards, weights
 from bagua_jax.compressors import Compressor, blockwise, chain, compatibility, topk
 from bagua_jax.compressors._sparse import require_indexable
 from bagua_jax.compressors.numerics import kept, poisoned
 from bagua_jax.compressors.selection import draw_places
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, Errors, _owned
+from bagua_jax.primitives import AxisName, Errors
 
 __all__ = ["CocktailSGDState", "cocktail_sgd"]
 
@@ -124,7 +122,7 @@ def cocktail_sgd(
     check_length = compatibility.require_compressor(
         caller, compressor, compatibility.FED_BACK
     )
-    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         shared = weights.worker_copy(params, axis_name)
@@ -137,7 +135,7 @@ def cocktail_sgd(
         )
 
     def step(updates, state, params, plan):
-        warn_of_zeros(caller, axis_name, state.error)
+        shards.warn_of_zeros(caller, axis_name, state.error)
         n = primitives.num_peers(axis_name, caller)
 
         def exchange(progress, error, owner_error, key):
@@ -188,7 +186,7 @@ def cocktail_sgd(
         progress = weights.worker_copy(updates, axis_name)
         keys = jax.random.fold_in(state.key, state.count)
         move, *error = primitives.worker_local(
-            _owned.map_buckets(
+            shards.map_buckets(
                 plan,
                 exchange,
                 progress,
@@ -209,5 +207,10 @@ def cocktail_sgd(
         return x, CocktailSGDState(count, state.key, shared, Errors(*error), pending)
 
     return weights.transform_updates(
-        caller, init, step, axis_name, bucket_bytes, model_copy=SharedCopy("shared")
+        caller,
+        init,
+        step,
+        axis_name,
+        bucket_bytes,
+        model_copy=weights.SharedCopy("shared"),
     )

@@ -7,18 +7,15 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, resizing
-from bagua_jax._internal import plain_means, traits
-from bagua_jax._storage import warn_of_zeros
 from bagua_jax.aggregators import Aggregator
-from bagua_jax.algorithms import gradients
+from bagua_jax.algorithms import gradients, shards
 from bagua_jax.averaging import Averaging, Plan, averaging
 from bagua_jax.compressors import Compressor, compatibility
-from bagua_jax.compressors._decoders import is_cast
-from bagua_jax.entries import Sampling, algorithm
+from bagua_jax.entries import Facts, Sampling, algorithm
 from bagua_jax.error_feedback import ErrorFeedback, Memory
 from bagua_jax.primitives import AxisName, Errors
 
-__all__ = ["CompressedMeanState", "compressed_mean"]
+__all__ = ["CompressedMeanState", "averaged_gradients", "compressed_mean"]
 
 
 class CompressedMeanState(NamedTuple):
@@ -172,12 +169,12 @@ def compressed_mean(
         unsafe=unsafe,
         bucket_bytes=bucket_bytes,
     )
-    return _transform(
+    return averaged_gradients(
         caller, exchange, compressor, axis_name, bucket_bytes, seed, aggregator
     )
 
 
-def _transform(
+def averaged_gradients(
     caller: str,
     exchange: Averaging,
     compressor: Compressor,
@@ -193,19 +190,13 @@ def _transform(
         return CompressedMeanState(*start, *exchange.init(params))
 
     def step(grads, state, params, plan):
-        warn_of_zeros(caller, axis_name, state.error)
+        shards.warn_of_zeros(caller, axis_name, state.error)
         count, key, error, codec = state
         mean, error, codec = exchange.average(
             grads, error, codec, jax.random.fold_in(key, count), count
         )
         return mean, CompressedMeanState(branches.increment(count), key, error, codec)
 
-    tx = gradients.transform(caller, init, step, axis_name, bucket_bytes)
-    if aggregator is not None or compatibility.is_stateful(compressor):
-        return tx
-    facts = compressor.facts
-    has_bound = facts.delta is not None or facts.max_error is not None
-    is_bounded = has_bound and not facts.assumes and facts.range is None
-    own = traits.Traits(hides_nothing=is_cast(compressor), stays_finite=is_bounded)
-    tx = traits.declare(tx, own)
-    return plain_means.declare(tx, plain_means.share_of(compressor))
+    is_plain = aggregator is None and not compatibility.is_stateful(compressor)
+    facts = gradients.facts_of_mean(compressor) if is_plain else Facts()
+    return gradients.transform(caller, init, step, axis_name, bucket_bytes, facts=facts)

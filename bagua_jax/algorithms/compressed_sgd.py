@@ -7,7 +7,7 @@ import optax
 
 from bagua_jax import buckets
 from bagua_jax._internal.warning import warn
-from bagua_jax.algorithms.compressed_mean import _transform
+from bagua_jax.algorithms.compressed_mean import averaged_gradients
 from bagua_jax.averaging import averaging
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Sampling, algorithm
@@ -76,7 +76,9 @@ def compressed_sgd(
         unsafe=unsafe,
         bucket_bytes=bucket_bytes,
     )
-    return _transform(caller, exchange, compressor, axis_name, bucket_bytes, seed)
+    return averaged_gradients(
+        caller, exchange, compressor, axis_name, bucket_bytes, seed
+    )
 
 
 def _check_optimizer(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> None:
@@ -163,4 +165,6 @@ def ef_sgd(
         unsafe=unsafe,
         bucket_bytes=bucket_bytes,
     )
-    return _transform(caller, exchange, compressor, axis_name, bucket_bytes, seed)
+    return averaged_gradients(
+        caller, exchange, compressor, axis_name, bucket_bytes, seed
+    )

@@ -3,12 +3,13 @@
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 
-from bagua_jax import buckets, resizing
-from bagua_jax.algorithms import weights
-from bagua_jax.algorithms._diffusion import corrected_gossip
+from bagua_jax import branches, buckets, primitives, resizing
+from bagua_jax._internal.workarounds.fusion import no_fuse
+from bagua_jax.algorithms import precision, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
@@ -25,7 +26,7 @@ class D2State(NamedTuple):
     correction: optax.Params
     stamp: jax.Array | None  # who wrote this state, for a restart from one device
 
-    _is_relative = True  # to the model; `local_training` resets it for a pruned weight
+    is_relative = True  # to the model; `local_training` resets it for a pruned weight
 
     def resized(self, like, params, workers):
         """Start the correction again: those that are left do not add up to zero."""
@@ -84,8 +85,30 @@ def d2(
         >>> jax.vmap(step, axis_name="workers")(updates, params).ravel().tolist()
         [3.0, 3.0]
     """
-    graph = weights.graph_of(topology, axis_name, "d2", _require_stable_graph)
-    return corrected_gossip("d2", D2State, 1, axis_name, graph, bucket_bytes)
+    caller = "d2"
+    graph = weights.graph_of(topology, axis_name, caller, _require_stable_graph)
+
+    def init(params):
+        correction = primitives.worker_local(precision.zeros(params), axis_name)
+        return D2State(jnp.zeros([], jnp.int32), correction, stamp=None)
+
+    def gossip(psi, c):
+        """Return x' = psi + c', with c' = c + (W - I)(psi + c)."""
+        sent = no_fuse(psi + c)  # the same bits here and in the message
+        c = c + primitives.pull(sent, c, graph(), axis_name=axis_name)
+        return psi + c, c
+
+    def step(adapted, state, plan):
+        x, correction = plan.map(gossip, adapted, state.correction)
+        count = branches.increment(state.count)
+        return x, D2State(count, correction, stamp=None)
+
+    def recover(state, restart):
+        return state._replace(correction=restart.with_mean(state.correction))
+
+    return weights.transform(
+        caller, init, step, axis_name, bucket_bytes, recover=recover
+    )
 
 
 def _require_stable_graph(topology: Topology, caller: str) -> None:

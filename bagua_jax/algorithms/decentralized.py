@@ -9,8 +9,6 @@ import optax
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks
 from bagua_jax.algorithms import weights
-from bagua_jax.algorithms.weights._gossip import mix_as_stored
-from bagua_jax.algorithms.weights._transforms import transform_before_updates
 from bagua_jax.entries import Late, algorithm
 from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
@@ -99,10 +97,12 @@ def decentralized(
         exchanges, steps_since_exchange = jnp.divmod(state.count, local_steps)
 
         def mix(x):
-            return mix_as_stored(x, plan, graph(), axis_name, exchanges)
+            return weights.mix_as_stored(x, plan, graph(), axis_name, exchanges)
 
         x = branches.update_every(steps_since_exchange == 0, local_steps, mix, x)
         return x, DecentralizedState(branches.increment(state.count))
 
-    transform = weights.transform if combine == "after" else transform_before_updates
+    transform = (
+        weights.transform if combine == "after" else weights.transform_before_updates
+    )
     return transform(caller, init, step, axis_name, bucket_bytes)

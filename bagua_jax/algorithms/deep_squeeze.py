@@ -7,11 +7,11 @@ import optax
 
 from bagua_jax import buckets, resizing
 from bagua_jax._internal import checks
-from bagua_jax.algorithms import weights
+from bagua_jax.algorithms import shards, weights
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, _owned
+from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
 
 __all__ = ["DeepSqueezeState", "deep_squeeze"]
@@ -27,7 +27,7 @@ class DeepSqueezeState(NamedTuple):
 
     def resized(self, like, params, workers):
         """Give every worker the mean error."""
-        error = _owned.mean(self.error, like.error, workers)
+        error = shards.mean(self.error, like.error, workers)
         count, key = resizing.mean((self.count, self.key), workers)
         return DeepSqueezeState(count, key, error)
 

@@ -7,11 +7,11 @@ import optax
 
 from bagua_jax import buckets, resizing
 from bagua_jax._internal import checks
-from bagua_jax.algorithms import _one_copy, weights
+from bagua_jax.algorithms import shards, weights
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Late, algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, _owned
+from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
 
 __all__ = ["DelayedChocoState", "delayed_choco"]
@@ -31,8 +31,8 @@ class DelayedChocoState(NamedTuple):
     def resized(self, like, params, workers):
         """Set all public copies to their mean, so that the disagreement is zero."""
         count, key = resizing.mean((self.count, self.key), workers)
-        public = _owned.mean(self.public, like.public, workers)
-        in_flight = tuple(_owned.mean(x, like.public, workers) for x in self.in_flight)
+        public = shards.mean(self.public, like.public, workers)
+        in_flight = tuple(shards.mean(x, like.public, workers) for x in self.in_flight)
         zeros, stamp = optax.tree.zeros_like((like.disagreement, like.stamp))
         return DelayedChocoState(count, key, public, zeros, in_flight, stamp)
 
@@ -137,24 +137,16 @@ def delayed_choco(
     def make_state(count, key, public, disagreement, *in_flight):
         return DelayedChocoState(count, key, public, disagreement, in_flight, None)
 
-    def recover(state, restart, params):
-        mixing = weights.graph_of(topology, axis_name, caller)().steps[0]
-
-        def fit(trees):
-            shift, share = restart.of_shard(axis_name).public_shift(mixing)
-            public = jax.tree.map(
-                lambda x, *parts: x + shift.astype(x.dtype) * sum(parts), *trees
-            )
-            parts = jax.tree.map(lambda x: share.astype(x.dtype) * x, trees[1:])
-            return public, *parts
-
-        trees = state.public, state.disagreement, *state.in_flight
-        public, disagreement, *in_flight = restart.if_copy(fit, trees)
+    def recover(state, restart):
+        graph = weights.graph_of(topology, axis_name, caller)()
+        public, disagreement, *in_flight = restart.of_shard().with_pulls(
+            graph, state.public, state.disagreement, *state.in_flight
+        )
         return state._replace(
             public=public, disagreement=disagreement, in_flight=tuple(in_flight)
         )
 
-    tx = weights.compressed_gossip(
+    return weights.compressed_gossip(
         caller,
         gossip,
         make_state,
@@ -167,5 +159,5 @@ def delayed_choco(
         bucket_bytes=bucket_bytes,
         seed=seed,
         memory=memory,
+        recover=recover,
     )
-    return _one_copy.recovering(tx, recover, axis_name, caller)

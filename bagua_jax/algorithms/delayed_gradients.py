@@ -8,11 +8,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from bagua_jax import _guard, branches, buckets, primitives
-from bagua_jax._internal import checks, precision
+from bagua_jax import branches, buckets, primitives
+from bagua_jax._internal import checks
 from bagua_jax._internal.arguments import require_static
-from bagua_jax.algorithms import gradients
-from bagua_jax.entries import algorithm
+from bagua_jax.algorithms import gradients, precision
+from bagua_jax.entries import Facts, algorithm
 from bagua_jax.primitives import AxisName
 
 __all__ = ["DelayedGradientsState", "delayed_gradients"]
@@ -131,13 +131,11 @@ def delayed_gradients(
             latest = primitives.vary_like(latest, state.pending[-1])
         pending = (*state.pending, latest)
         used = optax.tree.cast_like(due(pending[::-1]), updates)
-        count = branches.increment(state.count)
-        return mean(used) if has_own_delays else used, DelayedGradientsState(
-            count, pending[1:]
-        )
+        state = DelayedGradientsState(branches.increment(state.count), pending[1:])
+        return mean(used) if has_own_delays else used, state
 
-    tx = gradients.transform(caller, init, step, axis_name, bucket_bytes)
-    return _guard.unguarded(tx)  # a NaN leaves the queue when it is due
+    facts = Facts(is_guarded=True)  # a NaN leaves the queue when it is due
+    return gradients.transform(caller, init, step, axis_name, bucket_bytes, facts=facts)
 
 
 def _require_columns(trace: np.ndarray, n: int, axis_name: AxisName) -> None:

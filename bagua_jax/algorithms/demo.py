@@ -8,10 +8,8 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, resizing
-from bagua_jax._internal import checks, precision
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import gradients, rates
-from bagua_jax.algorithms._cosine_exchange import cosine_averaging
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import gradients, precision, rates, shards
 from bagua_jax.algorithms._kernel_layouts import warn_of_outputs_first
 from bagua_jax.algorithms.moments import decayed, descend
 from bagua_jax.algorithms.signum import signs as sign_codes
@@ -21,7 +19,7 @@ from bagua_jax.compressors.dct import block_sides
 from bagua_jax.compressors.numerics import is_finite
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, Errors, _owned
+from bagua_jax.primitives import AxisName, Errors
 
 __all__ = ["DeMoState", "demo"]
 
@@ -39,7 +37,7 @@ class DeMoState(NamedTuple):
     def resized(self, like, params, workers):
         """Give every worker the mean momentum."""
         count, key = resizing.mean((self.count, self.key), workers)
-        momentum = _owned.mean(self.momentum, like.momentum, workers)
+        momentum = shards.mean(self.momentum, like.momentum, workers)
         codec = resizing.walk(self.codec, like.codec, params, workers)
         return DeMoState(count, key, momentum, codec)
 
@@ -153,7 +151,7 @@ def demo(
     checks.require_at_least(caller, "topk", topk, 1, "It counts coefficients.")
     checks.require_at_least(caller, "chunk", chunk, 1, "The paper uses 64.")
     checks.require_options(caller, weight_decay=weight_decay)
-    owners = Storage.of(caller, memory, axis_name, bucket_bytes).owners
+    owners = shards.Storage.of(caller, memory, axis_name, bucket_bytes).owners
     if compressor is None and owners:
         raise ValueError(
             f"{caller}: memory needs a compressor, because every device uses all "
@@ -161,7 +159,9 @@ def demo(
         )
     if compressor is None:
         code = sign_codes() if signs else identity()
-        exchange = cosine_averaging(topk, chunk, code, axis_name, bucket_bytes)
+        exchange = gradients.cosine_averaging(
+            topk, chunk, code, axis_name, bucket_bytes
+        )
     elif signs:
         raise ValueError(
             f"{caller}: signs=True is for cosine coefficients, which a compressor "
@@ -191,7 +191,7 @@ def demo(
 
     def step(grads, state, params, plan):
         if compressor is not None:
-            warn_of_zeros(caller, axis_name, state.momentum)
+            shards.warn_of_zeros(caller, axis_name, state.momentum)
         rate = rates.at(learning_rate, state.count)
         mean, new_errors, codec = exchange.average(
             optax.tree.scale(rate, precision.wide(grads)),

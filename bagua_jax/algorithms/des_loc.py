@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, precision
-from bagua_jax.algorithms import moments, rates, weights
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import moments, precision, rates, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
 

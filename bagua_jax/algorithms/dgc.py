@@ -7,14 +7,13 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import buckets, primitives
-from bagua_jax._internal import checks, precision
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import gradients
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import gradients, precision, shards
 from bagua_jax.compressors import topk
 from bagua_jax.compressors.numerics import is_finite
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, _owned
+from bagua_jax.primitives import AxisName
 from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = ["DGCState", "dgc"]
@@ -29,8 +28,8 @@ class DGCState(NamedTuple):
     def resized(self, like, params, workers):
         """Give every worker the mean of both trees."""
         return DGCState(
-            _owned.mean(self.velocity, like.velocity, workers),
-            _owned.mean(self.error, like.error, workers),
+            shards.mean(self.velocity, like.velocity, workers),
+            shards.mean(self.error, like.error, workers),
         )
 
 
@@ -109,7 +108,7 @@ def dgc(
     if clip is not None:
         checks.require_positive(caller, "clip", clip)
     compressor = topk(ratio)
-    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         return DGCState(storage.zeros(params), storage.zeros(params))
@@ -126,7 +125,7 @@ def dgc(
         return jax.tree.map(lambda g: (g * scale).astype(g.dtype), grads)
 
     def step(grads, state, params, plan):
-        warn_of_zeros(caller, axis_name, *state)
+        shards.warn_of_zeros(caller, axis_name, *state)
 
         def exchange(g, velocity, error):
             shard = primitives.node_shard(g, axis_name, caller, "zero")
@@ -141,7 +140,7 @@ def dgc(
 
         is_bulky = warn_of_excess(caller, compressor, plan, axis_name)
         grads = grads if clip is None else clip_gradients(grads)
-        mean, *memories = _owned.map_buckets(
+        mean, *memories = shards.map_buckets(
             plan,
             exchange,
             grads,

@@ -1,6 +1,6 @@
 """DIANA: workers compress the difference between their gradient and a learned shift."""
 
-from collections.abc import Callable
+import operator
 from typing import Any, NamedTuple
 
 import jax
@@ -8,16 +8,14 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
-from bagua_jax._internal import checks, precision
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import _one_copy, gradients
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import gradients, precision, shards
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, _owned
-from bagua_jax.primitives._excess import warn_of_excess
+from bagua_jax.primitives import AxisName
 
-__all__ = ["TrackerState", "diana", "difference_coding"]
+__all__ = ["TrackerState", "diana", "recover_trackers", "start_trackers"]
 
 
 class TrackerState(NamedTuple):
@@ -37,7 +35,7 @@ class TrackerState(NamedTuple):
         count, key, mean_tracker = resizing.mean(
             (self.count, self.key, self.mean_tracker), workers
         )
-        tracker = _owned.for_workers(mean_tracker, like.tracker)
+        tracker = shards.for_workers(mean_tracker, like.tracker)
         stamp = optax.tree.zeros_like(like.stamp)
         return TrackerState(count, key, tracker, mean_tracker, stamp)
 
@@ -118,97 +116,47 @@ def diana(
             f"{caller}: alpha defaults to 1/(1 + omega), but the facts of "
             f"{compressor.facts.name} state no omega. Pass alpha."
         )
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
+    send = gradients.Sender(caller, compressor, axis_name)
 
-    def rate(d: int) -> Any:
-        return 1 / (1 + omega(d)) if alpha is None and omega else alpha
+    def init(params):
+        return start_trackers(params, storage, seed)
 
-    return difference_coding(
-        caller,
-        compressor,
-        rate,
-        axis_name,
-        bucket_bytes=bucket_bytes,
-        seed=seed,
-        memory=memory,
+    def step(grads, state, params, plan):
+        count, key, h_i, h, _ = state
+        mean, q_i = send(grads, plan, jax.random.fold_in(key, count), minus=h_i)
+        u = optax.tree.add(h, mean)
+        h_i = optax.tree.add(h_i, times_alpha(q_i, plan))
+        h = optax.tree.add(h, times_alpha(mean, plan))
+        return u, TrackerState(branches.increment(count), key, h_i, h, stamp=None)
+
+    def times_alpha(tree, plan):
+        """Scale a tree; the default alpha depends on the length of each message."""
+        if alpha is not None or omega is None:
+            return optax.tree.scale(alpha, tree)
+        devices = primitives.axis_size(primitives.axis_names(axis_name)[1:])
+        alphas = [1 / (1 + omega(-(-size // devices))) for size in plan.sizes]
+        return jax.tree.map(operator.mul, shards.by_bucket(alphas, plan, tree), tree)
+
+    return gradients.transform(
+        caller, init, step, axis_name, bucket_bytes, recover=recover_trackers
     )
 
 
-def difference_coding(
-    caller: str,
-    compressor: Compressor,
-    rate: Callable[[int], float],
-    axis_name: AxisName,
-    *,
-    bucket_bytes: int,
-    seed: int,
-    check: Callable[[int], None] = lambda d: None,
-    memory: Memory | None = None,
-) -> optax.GradientTransformationExtraArgs:
-    """Make an optax transform that sends differences between gradients and trackers.
+def start_trackers(
+    params: optax.Params, storage: shards.Storage, seed: int
+) -> TrackerState:
+    """Return trackers of zero."""
+    return TrackerState(
+        count=jnp.zeros([], jnp.int32),
+        key=jax.random.key(seed),
+        tracker=storage.zeros(params),
+        mean_tracker=precision.zeros(params),
+        stamp=None,
+    )
 
-    Args:
-        caller: the algorithm, named in errors.
-        compressor: stateless.
-        rate: maps the length d of a vector to the fraction of the sent difference that
-            is added to its tracker.
-        axis_name: the workers' axis, or ``("node", "local")``.
-        bucket_bytes: target bucket size in bytes.
-        seed: random seed of the compressor.
-        check: called with a vector length; raises if the compressor cannot be used for
-            it.
-        memory: its ``owners`` lets a device store only its shard of the tracker.
-    """
-    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
-    def init(params):
-        return TrackerState(
-            count=jnp.zeros([], jnp.int32),
-            key=jax.random.key(seed),
-            tracker=storage.zeros(params),
-            mean_tracker=precision.zeros(params),
-            stamp=None,
-        )
-
-    def step(grads, state, params, plan):
-        warn_of_zeros(caller, axis_name, state.tracker)
-
-        def exchange(g, tracker, mean_tracker, key):
-            padding = compressor.facts.padding
-            shard = primitives.node_shard(g, axis_name, caller, padding)
-            check(shard.value.shape[0])
-            mean, own = primitives.mean_and_own(
-                shard.value.astype(tracker.dtype) - shard.take(tracker),
-                compressor,
-                axis_name=primitives.peer_axis(axis_name),
-                key=key,
-            )
-            alpha, mean = rate(own.shape[0]), shard.gather(mean)
-            return (
-                (mean_tracker + mean).astype(g.dtype),
-                tracker + alpha * shard.put(own, tracker),
-                mean_tracker + alpha * mean,
-            )
-
-        is_bulky = warn_of_excess(caller, compressor, plan, axis_name)
-        keys = jax.random.fold_in(state.key, state.count)
-        estimate, *trackers = _owned.map_buckets(
-            plan,
-            exchange,
-            grads,
-            state.tracker,
-            state.mean_tracker,
-            padding=compressor.facts.padding,
-            keys=keys,
-            is_bulky=is_bulky,
-            batched=True,
-        )
-        count = branches.increment(state.count)
-        return estimate, TrackerState(count, state.key, *trackers, stamp=None)
-
-    def recover(state, restart, params):
-        mean = _owned.in_form_of(state.tracker, state.mean_tracker)
-        tracker = restart.of_shard(axis_name).cancelling(state.tracker, mean)
-        return state._replace(tracker=tracker)
-
-    tx = gradients.transform(caller, init, step, axis_name, bucket_bytes)
-    return _one_copy.recovering(tx, recover, axis_name, caller)
+def recover_trackers(state: Any, restart: gradients.Restart) -> Any:
+    """Make ``mean_tracker`` the mean of ``tracker`` again, after a restart."""
+    tracker = restart.of_shard().with_mean(state.tracker, state.mean_tracker)
+    return state._replace(tracker=tracker)

@@ -10,12 +10,8 @@ from jax.typing import ArrayLike
 
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks, outer_sgd
-from bagua_jax._internal.state_fields import SharedCopy
-from bagua_jax._internal.worker_weights import is_one
-from bagua_jax._storage import warn_of_zeros
 from bagua_jax.aggregators import Aggregator
-from bagua_jax.algorithms import weights
-from bagua_jax.algorithms.weights._averages import with_exact_statistics
+from bagua_jax.algorithms import shards, weights
 from bagua_jax.averaging import Averaging, Plan, averaging, merge
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Sampling, algorithm
@@ -167,7 +163,9 @@ def diloco(
         bucket_bytes=bucket_bytes,
     )
     if compressor is not None:
-        exchange = with_exact_statistics(exchange, caller, axis_name, aggregator)
+        exchange = weights.with_exact_statistics(
+            exchange, caller, axis_name, aggregator
+        )
     return outer_steps(
         caller, exchange, outer, axis_name, local_steps, warmup_steps, seed
     )
@@ -209,12 +207,12 @@ def outer_steps(
         return DiLoCoState(*start, theta, outer.init(theta), *exchange.init(theta))
 
     def step(theta_i, state, plan, client):
-        warn_of_zeros(caller, axis_name, state.error)
+        shards.warn_of_zeros(caller, axis_name, state.error)
         count, key, *carry = state
 
         def outer_step(theta_i, theta, outer_state, error, codec):
             factor = weight(client) if weight else client.weight
-            weighted = {} if is_one(factor) else {"weight": factor}
+            weighted = {} if checks.is_one(factor) else {"weight": factor}
             mean, error, codec = exchange.average(
                 optax.tree.sub(theta, theta_i),
                 error,
@@ -240,7 +238,7 @@ def outer_steps(
         warmup_steps=0 if follows else warmup_steps,
         local_steps=local_steps,
         counter="count",
-        model_copy=SharedCopy("anchor"),
+        model_copy=weights.SharedCopy("anchor"),
     )
 
 

@@ -9,12 +9,11 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, primitives, resizing, stacking
-from bagua_jax._internal import checks, precision
+from bagua_jax._internal import checks
 from bagua_jax._internal.workarounds.decompositions import qr
 from bagua_jax._internal.workarounds.products import matmul, transposed_matmul
-from bagua_jax.algorithms import gradients, rates
+from bagua_jax.algorithms import gradients, precision, rates
 from bagua_jax.algorithms._kernel_layouts import warn_of_outputs_first
-from bagua_jax.algorithms._lost_rows import mean_or_zeros
 from bagua_jax.averaging import average_batched
 from bagua_jax.compressors import numerics
 from bagua_jax.entries import algorithm
@@ -35,7 +34,9 @@ class DionState(NamedTuple):
         """Keep the mean momentum, unless a worker is lost."""
         count, basis = resizing.mean((self.count, self.basis), workers)
         others = resizing.walk(self.others, like.others, params, workers)
-        return DionState(count, mean_or_zeros(self.momentum, workers), basis, others)
+        return DionState(
+            count, resizing.mean_or_zeros(self.momentum, workers), basis, others
+        )
 
 
 @algorithm("optimizer", by_leaf=True, takes=("matrices",))

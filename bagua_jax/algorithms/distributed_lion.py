@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, precision
-from bagua_jax.algorithms import gradients
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import gradients, precision
 from bagua_jax.algorithms.moments import decayed, descend
 from bagua_jax.algorithms.signum import Ties, lean, signs
 from bagua_jax.entries import algorithm

@@ -7,12 +7,12 @@ import jax
 import optax
 
 from bagua_jax import buckets, primitives
-from bagua_jax._internal import outer_sgd, running_statistics
+from bagua_jax._internal import outer_sgd
 from bagua_jax.algorithms import weights
 from bagua_jax.algorithms.diloco import outer_steps
 from bagua_jax.averaging import Averaging, averaging
 from bagua_jax.entries import Late, algorithm
-from bagua_jax.primitives import AxisName, _whole_leaves
+from bagua_jax.primitives import AxisName
 
 __all__ = ["UnderWay", "eager_diloco"]
 
@@ -108,12 +108,12 @@ def eager_diloco(
 
     def average(move, last, codec, key, exchanges):
         mean, _, _ = exchange.average(move, (), (), key, exchanges)
-        n = _whole_leaves.num_workers(axis_name, caller)
+        n = weights.num_models(axis_name, caller)
         eager = jax.tree.map(
             lambda mean, new, old: mean + (new - old) / n, last.mean, move, last.move
         )
         # Late moves would overshoot, so each worker keeps its own statistics.
-        eager = running_statistics.replaced(eager, move)
+        eager = weights.with_statistics(eager, move)
         return eager, UnderWay(move, primitives.worker_local(mean, axis_name)), codec
 
     late = Averaging(init, average)

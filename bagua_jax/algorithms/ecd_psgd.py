@@ -7,12 +7,11 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, resizing
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import _one_copy, weights
+from bagua_jax.algorithms import shards, weights
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, _owned
+from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
 
 __all__ = ["EcdPsgdState", "ecd_psgd"]
@@ -28,7 +27,7 @@ class EcdPsgdState(NamedTuple):
     key: jax.Array  # [] typed PRNG key; equal on all workers
     stamp: jax.Array | None  # who wrote this state, for a restart from one device
 
-    _is_relative = True  # to the model; `local_training` resets it for a pruned weight
+    is_relative = True  # to the model; `local_training` resets it for a pruned weight
 
     def resized(self, like, params, workers):
         """Give every worker the mean offset; after a loss, zero.
@@ -39,7 +38,7 @@ class EcdPsgdState(NamedTuple):
         if any(leaf.gone for leaf in jax.tree.leaves(self.offset)):
             offset = optax.tree.zeros_like(like.offset)
         else:
-            offset = _owned.mean(self.offset, like.offset, workers)
+            offset = shards.mean(self.offset, like.offset, workers)
         count, key = resizing.mean((self.count, self.key), workers)
         return EcdPsgdState(count, offset, key, optax.tree.zeros_like(like.stamp))
 
@@ -135,7 +134,7 @@ def ecd_psgd(
     )
     static = weights.static("the mixture of estimates needs constant weights")
     graph = weights.graph_of(topology, axis_name, caller, static)
-    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         return EcdPsgdState(
@@ -146,7 +145,7 @@ def ecd_psgd(
         )
 
     def step(updates, state, params, plan):
-        warn_of_zeros(caller, axis_name, state.offset)
+        shards.warn_of_zeros(caller, axis_name, state.offset)
         mixing = graph().steps[0]
         count = branches.increment(state.count)
 
@@ -172,9 +171,10 @@ def ecd_psgd(
         )
         return x, EcdPsgdState(count, offset, state.key, None)
 
-    def recover(state, restart, params):
-        offset = restart.of_shard(axis_name).cancelling(state.offset)
+    def recover(state, restart):
+        offset = restart.of_shard().with_mean(state.offset)
         return state._replace(offset=offset)
 
-    tx = weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
-    return _one_copy.recovering(tx, recover, axis_name, caller)
+    return weights.transform_updates(
+        caller, init, step, axis_name, bucket_bytes, recover=recover
+    )

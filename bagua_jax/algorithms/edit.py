@@ -15,7 +15,7 @@ from bagua_jax.algorithms.diloco import outer_steps
 from bagua_jax.averaging import Averaging, averaging
 from bagua_jax.compressors import numerics
 from bagua_jax.entries import algorithm
-from bagua_jax.primitives import AxisName, _whole_leaves
+from bagua_jax.primitives import AxisName
 
 __all__ = ["edit"]
 
@@ -132,7 +132,7 @@ def edit(
             )
 
         norms = jax.tree.map(lambda x: numerics.length(x).astype(jnp.float32), moves)
-        norms = _whole_leaves.norms(norms)
+        norms = weights.whole_norms(norms)
         weight, statistics = _map_packed(weigh, (norms, statistics), axis_name)
         weighted = jax.tree.map(lambda w, x: (w * x).astype(x.dtype), weight, moves)
         mean, _, _ = exchange.average(weighted, (), (), key, exchanges)

@@ -1,9 +1,11 @@
 """EF21: error feedback by sending differences to a running copy of the gradient."""
 
+import jax
 import optax
 
-from bagua_jax import buckets
-from bagua_jax.algorithms.diana import difference_coding
+from bagua_jax import branches, buckets
+from bagua_jax.algorithms import gradients, shards
+from bagua_jax.algorithms.diana import TrackerState, recover_trackers, start_trackers
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
@@ -79,13 +81,20 @@ def ef21(
         ([0.0, 3.0], [2.0, 3.0])
     """
     caller = "ef21"
-    return difference_coding(
-        caller,
-        compressor,
-        lambda d: 1,
-        axis_name,
-        bucket_bytes=bucket_bytes,
-        seed=seed,
-        memory=memory,
-        check=compatibility.require_compressor(caller, compressor),
+    check_length = compatibility.require_compressor(caller, compressor)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
+    send = gradients.Sender(caller, compressor, axis_name, check_length)
+
+    def init(params):
+        return start_trackers(params, storage, seed)
+
+    def step(grads, state, params, plan):
+        count, key, h_i, h, _ = state
+        mean, c_i = send(grads, plan, jax.random.fold_in(key, count), minus=h_i)
+        h_i = optax.tree.add(h_i, c_i)
+        h = optax.tree.add(h, mean)
+        return h, TrackerState(branches.increment(count), key, h_i, h, stamp=None)
+
+    return gradients.transform(
+        caller, init, step, axis_name, bucket_bytes, recover=recover_trackers
     )

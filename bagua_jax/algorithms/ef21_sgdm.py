@@ -5,10 +5,10 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
-from bagua_jax import buckets, primitives, resizing
-from bagua_jax._internal import checks, precision
-from bagua_jax.algorithms import gradients
-from bagua_jax.algorithms.diana import TrackerState, difference_coding
+from bagua_jax import branches, buckets, primitives, resizing
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import gradients, precision, shards
+from bagua_jax.algorithms.diana import TrackerState, recover_trackers, start_trackers
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
@@ -116,25 +116,24 @@ def ef21_sgdm(
     """
     caller = "ef21_sgdm"
     checks.require_options(caller, momentum=momentum)
-    ef21 = difference_coding(
-        caller,
-        compressor,
-        lambda d: 1,
-        axis_name,
-        bucket_bytes=bucket_bytes,
-        seed=seed,
-        memory=memory,
-        check=compatibility.require_compressor(caller, compressor),
-    )
+    check_length = compatibility.require_compressor(caller, compressor)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
+    send = gradients.Sender(caller, compressor, axis_name, check_length)
 
     def init(params):
         zeros = primitives.worker_local(precision.zeros(params), axis_name)
-        return _joined(ef21.init(precision.zeros(params)), zeros)
+        return _joined(start_trackers(precision.zeros(params), storage, seed), zeros)
 
     def step(grads, state, params, plan):
-        grads = precision.wide(grads)
-        velocity = optax.tree.update_moment(grads, state.momentum, momentum, 1)
-        estimate, sent = ef21.update(velocity, state._trackers())
-        return estimate, _joined(sent, velocity)
+        count, key, h_i, h, v_i, _ = state
+        v_i = optax.tree.update_moment(precision.wide(grads), v_i, momentum, 1)
+        plan = buckets.plan(v_i, bucket_bytes, axis_name)  # of float32
+        mean, c_i = send(v_i, plan, jax.random.fold_in(key, count), minus=h_i)
+        h_i = optax.tree.add(h_i, c_i)
+        h = optax.tree.add(h, mean)
+        count = branches.increment(count)
+        return h, EF21MomentumState(count, key, h_i, h, v_i, stamp=None)
 
-    return gradients.transform(caller, init, step, axis_name, bucket_bytes)
+    return gradients.transform(
+        caller, init, step, axis_name, bucket_bytes, recover=recover_trackers
+    )

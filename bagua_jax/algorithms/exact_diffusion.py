@@ -3,11 +3,12 @@
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 import optax
 
-from bagua_jax import buckets, resizing
-from bagua_jax.algorithms import weights
-from bagua_jax.algorithms._diffusion import corrected_gossip
+from bagua_jax import branches, buckets, primitives, resizing
+from bagua_jax._internal.workarounds.fusion import no_fuse
+from bagua_jax.algorithms import precision, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
@@ -24,7 +25,7 @@ class ExactDiffusionState(NamedTuple):
     correction: optax.Params
     stamp: jax.Array | None  # who wrote this state, for a restart from one device
 
-    _is_relative = True  # to the model; `local_training` resets it for a pruned weight
+    is_relative = True  # to the model; `local_training` resets it for a pruned weight
 
     def resized(self, like, params, workers):
         """Start the correction again: those that are left do not add up to zero."""
@@ -86,6 +87,25 @@ def exact_diffusion(
     why = "the correction from the previous step needs a constant, symmetric W"
     need = weights.static(why, symmetric=True)
     graph = weights.graph_of(topology, axis_name, caller, need)
-    return corrected_gossip(
-        caller, ExactDiffusionState, 0.5, axis_name, graph, bucket_bytes
+
+    def init(params):
+        correction = primitives.worker_local(precision.zeros(params), axis_name)
+        return ExactDiffusionState(jnp.zeros([], jnp.int32), correction, stamp=None)
+
+    def gossip(psi, c):
+        """Return x' = psi + c', with c' = c + (W - I)(psi + c) / 2."""
+        phi = no_fuse(psi + c)  # the same bits here and in the message
+        c = c + 0.5 * primitives.pull(phi, c / 0.5, graph(), axis_name=axis_name)
+        return psi + c, c
+
+    def step(adapted, state, plan):
+        x, correction = plan.map(gossip, adapted, state.correction)
+        count = branches.increment(state.count)
+        return x, ExactDiffusionState(count, correction, stamp=None)
+
+    def recover(state, restart):
+        return state._replace(correction=restart.with_mean(state.correction))
+
+    return weights.transform(
+        caller, init, step, axis_name, bucket_bytes, recover=recover
     )

@@ -9,16 +9,22 @@ import optax
 from jax.typing import ArrayLike
 
 from bagua_jax._internal import checks
-from bagua_jax._internal.worker_weights import is_one
 from bagua_jax.algorithms import weights
 from bagua_jax.algorithms.diloco import outer_steps
-from bagua_jax.algorithms.weights._averages import with_exact_statistics
 from bagua_jax.averaging import averaging
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
 
-__all__ = ["FedAvgState", "ServerMoments", "fedadam", "fedavg", "fedavgm", "fedyogi"]
+__all__ = [
+    "FedAvgState",
+    "ServerMoments",
+    "fedadam",
+    "fedavg",
+    "fedavgm",
+    "fedyogi",
+    "server_rounds",
+]
 
 _with_server = algorithm(
     "weight", "local steps", sampling=Sampling(server=("anchor", "outer_state"))
@@ -93,9 +99,9 @@ def fedavg(
     """
     caller = "fedavg"
     checks.require_options(caller, outer_learning_rate=outer_learning_rate)
-    if compressor is not None or not is_one(outer_learning_rate):
+    if compressor is not None or not checks.is_one(outer_learning_rate):
         server = optax.sgd(outer_learning_rate)
-        return _rounds(caller, server, compressor, axis_name, local_steps, seed)
+        return server_rounds(caller, server, compressor, axis_name, local_steps, seed)
 
     def init(params):
         return FedAvgState(jnp.zeros([], jnp.int32))
@@ -164,7 +170,7 @@ def fedavgm(
         caller, outer_learning_rate=outer_learning_rate, outer_momentum=outer_momentum
     )
     server = optax.sgd(outer_learning_rate, outer_momentum)
-    return _rounds(caller, server, compressor, axis_name, local_steps, seed)
+    return server_rounds(caller, server, compressor, axis_name, local_steps, seed)
 
 
 @_with_server
@@ -225,7 +231,7 @@ def fedadam(
         return b2 * v + (1 - b2) * square
 
     server = _adaptive("fedadam", second_moment, outer_learning_rate, b1, b2, eps)
-    return _rounds("fedadam", server, compressor, axis_name, local_steps, seed)
+    return server_rounds("fedadam", server, compressor, axis_name, local_steps, seed)
 
 
 @_with_server
@@ -285,7 +291,7 @@ def fedyogi(
         return v - (1 - b2) * square * jnp.sign(v - square)
 
     server = _adaptive("fedyogi", second_moment, outer_learning_rate, b1, b2, eps)
-    return _rounds("fedyogi", server, compressor, axis_name, local_steps, seed)
+    return server_rounds("fedyogi", server, compressor, axis_name, local_steps, seed)
 
 
 def _adaptive(
@@ -312,7 +318,7 @@ def _adaptive(
     return optax.GradientTransformation(init, update)
 
 
-def _rounds(
+def server_rounds(
     caller: str,
     server: optax.GradientTransformation,
     compressor: Compressor | None,
@@ -324,7 +330,7 @@ def _rounds(
     """Give the mean of the clients' messages to the server's optimizer."""
     exchange = averaging(caller, compressor, axis_name, plan="all_gather")
     if compressor is not None:
-        exchange = with_exact_statistics(exchange, caller, axis_name)
+        exchange = weights.with_exact_statistics(exchange, caller, axis_name)
     outer = weights.outer_optimizer(caller, 1.0, 0.0, server, axis_name)
     return outer_steps(
         caller, exchange, outer, axis_name, local_steps, seed=seed, weight=weight

@@ -7,9 +7,8 @@ import optax
 
 from bagua_jax._internal import checks
 from bagua_jax._internal.arguments import require_share
-from bagua_jax._internal.worker_weights import is_one
-from bagua_jax.algorithms.fedavg import _rounds
-from bagua_jax.algorithms.fedprox import _add_proximal_term, _proximal_rounds
+from bagua_jax.algorithms.fedavg import server_rounds
+from bagua_jax.algorithms.fedprox import add_proximal_term, proximal_rounds
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
@@ -92,7 +91,9 @@ def fedbuff(
     def weight(client):
         return client.weight * (1.0 + client.staleness) ** -power
 
-    return _rounds(caller, server, compressor, axis_name, local_steps, seed, weight)
+    return server_rounds(
+        caller, server, compressor, axis_name, local_steps, seed, weight
+    )
 
 
 def _is_zero(number: float) -> bool:
@@ -105,7 +106,7 @@ def _add_any_proximal_term(
 ) -> optax.Updates:
     if _is_zero(options["proximal"]):
         return grads
-    return _add_proximal_term(options, grads, state, params)
+    return add_proximal_term(options, grads, state, params)
 
 
 @algorithm(
@@ -113,7 +114,7 @@ def _add_any_proximal_term(
     "local steps",
     sampling=Sampling(server=("anchor",)),
     wait={"first": 1},
-    _corrects=_add_any_proximal_term,
+    corrects=_add_any_proximal_term,
 )
 def fedasync(
     optimizer: optax.GradientTransformation,
@@ -172,9 +173,9 @@ def fedasync(
 
     def mix(y, x, client):
         alpha = mixing * (1.0 + client.staleness) ** -power
-        if is_one(alpha):
+        if checks.is_one(alpha):
             return client.mean(y)
         change = optax.tree.scale(alpha, optax.tree.sub(client.model(y), x))
         return optax.tree.add(x, client.mean(change))
 
-    return _proximal_rounds(caller, optimizer, axis_name, local_steps, proximal, mix)
+    return proximal_rounds(caller, optimizer, axis_name, local_steps, proximal, mix)

@@ -8,13 +8,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal import checks, remainders
-from bagua_jax._internal.state_fields import SharedCopy
-from bagua_jax.algorithms import _around, _first_update, weights
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import weights
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
 
-__all__ = ["FedProxState", "fedprox"]
+__all__ = ["FedProxState", "add_proximal_term", "fedprox", "proximal_rounds"]
 
 
 class FedProxState(NamedTuple):
@@ -24,15 +23,11 @@ class FedProxState(NamedTuple):
     anchor: optax.Params  # x, the server's model in float32; equal on all workers
 
 
-def _add_proximal_term(
+def add_proximal_term(
     options: Mapping[str, Any], grads: optax.Updates, state: Any, params: optax.Params
 ) -> optax.Updates:
-    state, y = remainders.as_seen_by_step(state, params)
-    # A 16-bit model without remainders starts each round at the rounded anchor.
-    x = jax.tree.map(
-        lambda x, y: remainders.rounded(x, jnp.result_type(y)), state.anchor, y
-    )
-    pull = optax.tree.scale(options["proximal"], optax.tree.sub(y, x))
+    """Add ``options["proximal"]`` times the distance from the server's model."""
+    pull = optax.tree.scale(options["proximal"], weights.drift(state, params))
     return optax.tree.cast_like(optax.tree.add(grads, pull), grads)
 
 
@@ -40,7 +35,7 @@ def _add_proximal_term(
     "local optimizer",
     "local steps",
     sampling=Sampling(server=("anchor",)),
-    _corrects=_add_proximal_term,
+    corrects=add_proximal_term,
 )
 def fedprox(
     optimizer: optax.GradientTransformation,
@@ -101,12 +96,10 @@ def fedprox(
     def mean(y, x, client):
         return client.mean(y)
 
-    return _proximal_rounds(
-        "fedprox", optimizer, axis_name, local_steps, proximal, mean
-    )
+    return proximal_rounds("fedprox", optimizer, axis_name, local_steps, proximal, mean)
 
 
-def _proximal_rounds(
+def proximal_rounds(
     caller: str,
     optimizer: optax.GradientTransformation,
     axis_name: AxisName,
@@ -116,11 +109,6 @@ def _proximal_rounds(
 ) -> optax.GradientTransformationExtraArgs:
     """Take proximal steps; ``merge(y, x, client)`` is the server's next model."""
     checks.require_options(caller, local_steps=local_steps, proximal=proximal)
-    if not isinstance(optimizer, optax.GradientTransformation):
-        raise ValueError(
-            f"{caller}: optimizer must be an optax transform, got {optimizer!r}. "
-            f"Write {caller}(optax.sgd(0.1), ...)."
-        )
 
     def init(params):
         x = weights.worker_copy(params, axis_name)
@@ -134,26 +122,7 @@ def _proximal_rounds(
         y, x = client.at_end(average, y, state.anchor)
         return y, FedProxState(state.count, x)
 
-    exchange = partial(
-        weights.transform,
-        caller,
-        init,
-        step,
-        axis_name,
-        local_steps=local_steps,
-        counter="count",
+    correct = partial(add_proximal_term, {"proximal": proximal})
+    return weights.transform_around(
+        caller, optimizer, correct, init, step, axis_name, local_steps=local_steps
     )
-    if optimizer is _around.APART:
-        return exchange(model_copy=SharedCopy("anchor"))
-    correct = partial(_add_proximal_term, {"proximal": proximal})
-    chain = _around.around(correct, optimizer, exchange())
-
-    def update(updates, state: Any, params: Any = None, **extra_args):
-        checks.require_weights(updates, params, axis_name, caller)
-        # Steps are faster if the anchor is renewed before the term reads it.
-        server = _first_update.renewed(
-            state[1], "anchor", params, axis_name, caller=caller
-        )
-        return chain.update(updates, (state[0], server), params, **extra_args)
-
-    return optax.GradientTransformationExtraArgs(chain.init, update)

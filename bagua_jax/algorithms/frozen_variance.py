@@ -17,6 +17,8 @@ from jax.typing import ArrayLike
 
 from bagua_jax.compressors.numerics import is_finite
 
+__all__ = ["BOUND", "added_up", "bound", "clipped", "revised", "unless_dormant"]
+
 BOUND = 10.0
 """Largest ``|m| / sqrt(v)``. Adam with the usual decays cannot exceed 7.3."""
 

@@ -3,9 +3,8 @@
 import optax
 
 from bagua_jax import buckets, primitives
-from bagua_jax._internal import plain_means, traits
 from bagua_jax.algorithms import gradients
-from bagua_jax.entries import Sampling, algorithm
+from bagua_jax.entries import Facts, Sampling, algorithm
 from bagua_jax.primitives import AxisName
 
 __all__ = ["gradient_allreduce"]
@@ -66,6 +65,6 @@ def gradient_allreduce(
     def step(grads, state, params, plan):
         return primitives.exact_mean(grads, plan, axis_name=axis_name), state
 
-    tx = gradients.transform("gradient_allreduce", init, step, axis_name, bucket_bytes)
-    tx = traits.declare(tx, traits.Traits(is_linear=True, hides_nothing=True))
-    return plain_means.declare(tx, 1.0)
+    caller = "gradient_allreduce"
+    facts = Facts(is_linear=True, hides_nothing=True, share=1.0)
+    return gradients.transform(caller, init, step, axis_name, bucket_bytes, facts=facts)

@@ -7,9 +7,8 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
-from bagua_jax._internal import precision
 from bagua_jax._internal.workarounds.fusion import no_fuse
-from bagua_jax.algorithms import _one_copy, _residuals, rates, weights
+from bagua_jax.algorithms import precision, rates, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
@@ -110,18 +109,19 @@ def gradient_tracking(
         primitives.require_local(updates, axis_name, caller)
         # The correction is as large as a gradient, while y vanishes at the optimum.
         (descent,) = plan.map(lambda g: (no_fuse(-g),), precision.wide(updates))
-        y = jax.tree.map(_residuals.join, state.correction, descent, state.residual)
+        y = jax.tree.map(precision.join, state.correction, descent, state.residual)
         move = optax.tree.scale(jnp.negative(rates.at(learning_rate, state.count)), y)
         both = (weights.adapt(params, move, axis_name), y)
         messages = buckets.plan(both, bucket_bytes, axis_name)
         x, mixed = weights.mix(both, messages, graph(), axis_name, state.count)
-        correction, _, residual = plan.map(_residuals.split, descent, mixed)
+        correction, _, residual = plan.map(precision.split, descent, mixed)
         count = branches.increment(state.count)
         return x, GradientTrackingState(count, correction, residual, None)
 
-    def recover(state, restart, params):
-        correction, residual = restart.cancelling((state.correction, state.residual))
+    def recover(state, restart):
+        correction, residual = restart.with_mean((state.correction, state.residual))
         return state._replace(correction=correction, residual=residual)
 
-    tx = weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
-    return _one_copy.recovering(tx, recover, axis_name, caller)
+    return weights.transform_updates(
+        caller, init, step, axis_name, bucket_bytes, recover=recover
+    )

@@ -1,6 +1,5 @@
 """Low-precision decentralized training: compressed differences between neighbours."""
 
-from functools import partial
 from typing import NamedTuple
 
 import jax
@@ -9,13 +8,11 @@ import optax
 
 from bagua_jax import branches, buckets, primitives, resizing, topologies
 from bagua_jax._internal import checks
-from bagua_jax._internal.state_fields import SharedCopy
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import _one_copy, weights
+from bagua_jax.algorithms import shards, weights
 from bagua_jax.compressors import Compressor, compatibility, minmax_uint8
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, _owned
+from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
 
 __all__ = ["LowPrecisionDecentralizedState", "low_precision_decentralized"]
@@ -34,7 +31,7 @@ class LowPrecisionDecentralizedState(NamedTuple):
 
     def resized(self, like, params, workers):
         """Make every replica the mean of the public models."""
-        public = _owned.mean(self.replicas[0], like.replicas[0], workers)
+        public = shards.mean(self.replicas[0], like.replicas[0], workers)
         count, key = resizing.mean((self.count, self.key), workers)
         replicas = (public,) * len(like.replicas)
         stamp = optax.tree.zeros_like(like.stamp)
@@ -118,7 +115,7 @@ def low_precision_decentralized(
     check_length = compatibility.require_compressor(
         caller, compressor, warns_by_length=True
     )
-    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         copies = 1 + _num_neighbours(topology, axis_name, caller)
@@ -130,7 +127,7 @@ def low_precision_decentralized(
         )
 
     def step(x, state, plan):
-        warn_of_zeros(caller, axis_name, *state.replicas)
+        shards.warn_of_zeros(caller, axis_name, *state.replicas)
         mixing, peers = graph().steps[0], primitives.peer_axis(axis_name)
 
         def gossip(x, own, *theirs, key):
@@ -159,29 +156,19 @@ def low_precision_decentralized(
         count = branches.increment(state.count)
         return x, state._replace(count=count, replicas=tuple(replicas))
 
-    def recover(state, restart, params):
-        restart = restart.of_shard(axis_name)
+    def recover(state, restart):
+        replicas = restart.of_shard().with_replicas(graph(), state.replicas)
+        return state._replace(replicas=replicas)
 
-        def fit(replicas):
-            """The keeper's replicas show its neighbours; all others are like it."""
-            sources = _one_copy.sources(graph().steps[0])
-            known = jnp.append(restart.keeper, sources[restart.keeper])
-            wanted = jnp.append(restart.index, sources[restart.index])
-            slots = (wanted[:, None] == known[None]).argmax(1)
-            slots = jnp.where(restart.keeper < 0, len(replicas), slots)
-            model = weights.worker_copy(params, axis_name)
-            choices = *replicas, _owned.in_form_of(replicas[0], model)
-            pick = lambda k: jax.tree.map(partial(jax.lax.select_n, k), *choices)  # noqa: E731
-            return tuple(map(pick, slots))
-
-        if params is None:  # the step refuses that
-            return state
-        return state._replace(replicas=restart.if_copy(fit, state.replicas))
-
-    tx = weights.transform(
-        caller, init, step, axis_name, bucket_bytes, model_copy=SharedCopy("replicas")
+    return weights.transform(
+        caller,
+        init,
+        step,
+        axis_name,
+        bucket_bytes,
+        model_copy=weights.SharedCopy("replicas"),
+        recover=recover,
     )
-    return _one_copy.recovering(tx, recover, axis_name, caller)
 
 
 def _num_neighbours(topology: str | Topology, axis_name: AxisName, caller: str) -> int:

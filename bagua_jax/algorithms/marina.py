@@ -1,18 +1,17 @@
 """MARINA: compressed gradient differences, and sometimes the whole gradient."""
 
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, precision
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import gradients, precision
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
-from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = ["MarinaState", "marina"]
 
@@ -122,10 +121,9 @@ def marina(
     why = "Without dense steps, errors in the gradient estimate are never corrected."
     checks.require_static(caller, "probability", probability)
     checks.require_share(caller, "probability", probability, why)
-    checks.require_options(caller, bucket_bytes=bucket_bytes)
+    send = gradients.Sender(caller, compressor, axis_name)
 
-    def init_fn(params):
-        checks.require_floats(params, caller)
+    def init(params):
         zeros = precision.zeros(params)
         return MarinaState(
             count=jnp.zeros([], jnp.int32),
@@ -136,69 +134,38 @@ def marina(
             previous_params=jax.tree.map(jnp.copy, params),
         )
 
-    def update_fn(
-        updates,
-        state,
-        params=None,
-        *,
-        gradient_fn: Callable[[Any], Any] | None = None,
-        **extra_args,
-    ):
-        checks.require_gradients(updates, params, axis_name, caller)
+    def step(grads, state, params, plan, gradient_fn=None):
         if gradient_fn is not None and params is None:
             raise ValueError(
                 f"{caller}: gradient_fn is evaluated at the last parameters, which are "
                 "not known, because params is None. Call tx.update(updates, state, "
                 "params, gradient_fn=...)."
             )
-        plan = buckets.plan(updates, bucket_bytes, axis_name)
-        is_bulky = warn_of_excess(caller, compressor, plan, axis_name)
-        case_key, key = jax.random.split(jax.random.fold_in(state.key, state.count))
-        gradient = precision.wide(updates)
+        coin_key, key = jax.random.split(jax.random.fold_in(state.key, state.count))
+        gradient = precision.wide(grads)
 
         def dense():
-            mean = primitives.exact_mean(updates, plan, axis_name=axis_name)
+            mean = primitives.exact_mean(grads, plan, axis_name=axis_name)
             return primitives.vary_like(precision.wide(mean), state.estimate)
 
-        def exchange(g, old_grad, estimate, key):
-            padding = compressor.facts.padding
-            shard = primitives.node_shard(g - old_grad, axis_name, caller, padding)
-            mean, _ = primitives.mean_and_own(
-                shard.value,
-                compressor,
-                axis_name=primitives.peer_axis(axis_name),
-                key=key,
-            )
-            return (estimate + shard.gather(mean),)
-
         def difference():
-            old_grad = state.previous_gradient
-            if gradient_fn is not None:
-                old_params = primitives.worker_local(state.previous_params, axis_name)
-                old_grad = gradient_fn(old_params)
-                checks.require_gradients(
-                    old_grad, updates, axis_name, f"{caller}'s gradient_fn"
-                )
-                old_grad = precision.wide(old_grad)
-            return plan.map(
-                exchange,
-                gradient,
-                old_grad,
-                state.estimate,
-                keys=key,
-                is_bulky=is_bulky,
-                batched=True,
-            )[0]
+            change = optax.tree.sub(gradient, old_gradient(state, gradient_fn))
+            mean, _ = send(change, plan, key)
+            return optax.tree.add(state.estimate, mean)
 
-        choices, shares = [dense, difference], (probability, 1 - probability)
         if probability == 1:
-            choices, shares = [dense], (1,)
-        is_difference = (state.count > 0) & ~jax.random.bernoulli(case_key, probability)
-        estimate = branches.switch(
-            is_difference.astype(jnp.int32), choices, shares=shares
-        )
+            estimate = dense()
+        else:
+            is_difference = (state.count > 0) & ~jax.random.bernoulli(
+                coin_key, probability
+            )
+            estimate = branches.switch(
+                is_difference.astype(jnp.int32),
+                [dense, difference],
+                shares=(probability, 1 - probability),
+            )
         current_params = state.previous_params if params is None else params
-        return optax.tree.cast_like(estimate, updates), MarinaState(
+        return estimate, MarinaState(
             count=branches.increment(state.count),
             key=state.key,
             estimate=estimate,
@@ -206,4 +173,13 @@ def marina(
             previous_params=primitives.vary_like(current_params, state.previous_params),
         )
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    def old_gradient(state, gradient_fn):
+        """Return the gradient at the last parameters; on this batch, if possible."""
+        if gradient_fn is None:
+            return state.previous_gradient
+        old = gradient_fn(primitives.worker_local(state.previous_params, axis_name))
+        name = f"{caller}'s gradient_fn"
+        checks.require_gradients(old, state.previous_gradient, axis_name, name)
+        return precision.wide(old)
+
+    return gradients.transform(caller, init, step, axis_name, bucket_bytes)

@@ -6,8 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal import precision
-from bagua_jax.algorithms import rates
+from bagua_jax.algorithms import precision, rates
 from bagua_jax.compressors.numerics import is_finite
 
 __all__ = ["decayed", "descend", "precondition", "unbiased", "without_spikes"]

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets
-from bagua_jax._internal import checks, running_statistics
+from bagua_jax._internal import checks
 from bagua_jax.algorithms import weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -111,7 +111,7 @@ def noloco(
                 mixed,
                 model,
             )
-            model = running_statistics.replaced(optax.tree.add(model, momentum), mixed)
+            model = weights.with_statistics(optax.tree.add(model, momentum), mixed)
             return model, model, momentum
 
         x, *outer = weights.every_h_steps(

@@ -1,15 +1,16 @@
 """1-bit Adam: Adam, then a preconditioned momentum averaged in one bit per element."""
 
+from functools import partial
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
+from optax.tree import update_moment
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, precision
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import _stale_variance, gradients, moments
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import frozen_variance, gradients, moments, precision, shards
 from bagua_jax.compressors import Compressor, compatibility, sign
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory, scatter_reduce
@@ -135,7 +136,10 @@ def one_bit_adam(
     check_length = compatibility.require_compressor(
         caller, compressor, compatibility.FED_BACK, published="sign(l2)"
     )
-    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
+    c_lp_s = partial(
+        scatter_reduce, compressor=compressor, axis_name=axis_name, check=check_length
+    )
 
     def init(params):
         return OneBitAdamState(
@@ -146,47 +150,40 @@ def one_bit_adam(
             error=storage.errors(params, "both"),
         )
 
-    def update(grads, state, params, plan):
-        warn_of_zeros(caller, axis_name, state.error)
-        step = branches.increment(state.count)
+    def step(grads, state, params, plan):
+        shards.warn_of_zeros(caller, axis_name, state.error)
+        count, key, mu, nu, error = state
+        t = branches.increment(count)
 
         def warm_up(carry):
             mu, nu = carry
             mean = primitives.exact_mean(grads, plan, axis_name=axis_name)
             mean = moments.without_spikes(mean)
-            mu = optax.tree.update_moment(mean, mu, b1, 1)
-            return mu, optax.tree.update_moment(mean, nu, b2, 2)
+            return update_moment(mean, mu, b1, 1), update_moment(mean, nu, b2, 2)
 
-        def compressed_step(carry):
+        def compress(carry):
             mu, nu, error = carry
-            old = _stale_variance.unless_dormant(mu, nu) if revise_variance else mu
-            mean, error = scatter_reduce(
-                optax.tree.update_moment(moments.without_spikes(grads), old, b1, 1),
-                error,
-                plan,
-                compressor,
-                axis_name=axis_name,
-                key=jax.random.fold_in(state.key, step),
-                check=check_length,
-            )
+            old = frozen_variance.unless_dormant(mu, nu) if revise_variance else mu
+            own = update_moment(moments.without_spikes(grads), old, b1, 1)
+            mean, error = c_lp_s(own, error, plan, key=jax.random.fold_in(key, t))
             mean = primitives.vary_like(mean, mu)
             if not revise_variance:
                 return mean, nu, error
             bias = 1 - b2**warmup_steps
-            mu, nu = _stale_variance.added_up(mu, mean, nu, eps, bias=bias)
-            mu_hat = moments.unbiased(mu, b1, step)
-            return mu, _stale_variance.revised(nu, mu_hat, eps, bias=bias), error
+            mu, nu = frozen_variance.added_up(mu, mean, nu, eps, bias=bias)
+            mu_hat = moments.unbiased(mu, b1, t)
+            return mu, frozen_variance.revised(nu, mu_hat, eps, bias=bias), error
 
-        warm = step <= warmup_steps
-        mu, nu = branches.update_if(warm, warm_up, (state.mu, state.nu), shares=(1, 0))
+        is_warm = t <= warmup_steps
+        mu, nu = branches.update_if(is_warm, warm_up, (mu, nu), shares=(1, 0))
         mu, nu, error = branches.update_if(
-            ~warm, compressed_step, (mu, nu, state.error), shares=(0, 1)
+            ~is_warm, compress, (mu, nu, error), shares=(0, 1)
         )
-        mu_hat = moments.unbiased(mu, b1, step)
-        nu_hat = moments.unbiased(nu, b2, jnp.minimum(step, warmup_steps))
+        mu_hat = moments.unbiased(mu, b1, t)
+        nu_hat = moments.unbiased(nu, b2, jnp.minimum(t, warmup_steps))
         direction = moments.precondition(mu_hat, nu_hat, eps)
         direction = moments.decayed(direction, params, decay, caller)
-        updates = moments.descend(direction, learning_rate, state.count, grads)
-        return updates, OneBitAdamState(step, state.key, mu, nu, error)
+        updates = moments.descend(direction, learning_rate, count, grads)
+        return updates, OneBitAdamState(t, key, mu, nu, error)
 
-    return gradients.transform(caller, init, update, axis_name, bucket_bytes)
+    return gradients.transform(caller, init, step, axis_name, bucket_bytes)

@@ -8,9 +8,15 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, precision
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import _stale_variance, gradients, moments, rates
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import (
+    frozen_variance,
+    gradients,
+    moments,
+    precision,
+    rates,
+    shards,
+)
 from bagua_jax.compressors import Compressor, compatibility, sign
 from bagua_jax.compressors.numerics import largest_magnitude
 from bagua_jax.entries import algorithm
@@ -175,7 +181,7 @@ def one_bit_lamb(
     check_length = compatibility.require_compressor(
         caller, compressor, compatibility.FED_BACK, published="sign(l2)"
     )
-    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         def init_statistics(x):
@@ -193,7 +199,7 @@ def one_bit_lamb(
         )
 
     def update(updates, state, params, plan):
-        warn_of_zeros(caller, axis_name, state.error)
+        shards.warn_of_zeros(caller, axis_name, state.error)
         if params is None:
             raise ValueError(
                 f"{caller}: a layer's rate depends on its parameters, and params is "
@@ -209,7 +215,7 @@ def one_bit_lamb(
 
         def compressed_step(carry):
             mu, frozen, error = carry
-            old = _stale_variance.unless_dormant(mu, frozen) if revise_variance else mu
+            old = frozen_variance.unless_dormant(mu, frozen) if revise_variance else mu
             own = optax.tree.update_moment(moments.without_spikes(updates), old, b1, 1)
             scale = jax.tree.map(lambda s: jnp.where(s[0] == 0, 1, s[0]), state.layers)
             mean, error = scatter_reduce(
@@ -224,7 +230,7 @@ def one_bit_lamb(
             mean = optax.tree.mul(primitives.vary_like(mean, mu), scale)
             if not revise_variance:
                 return mean, frozen, error
-            return *_stale_variance.added_up(mu, mean, frozen, eps), error
+            return *frozen_variance.added_up(mu, mean, frozen, eps), error
 
         mu = branches.update_if(warm, warm_up, state.mu, shares=(1, 0))
         mu, frozen, error = branches.update_if(
@@ -236,7 +242,7 @@ def one_bit_lamb(
         fresh = moments.unbiased(nu, b2, step)
         mu_hat = moments.unbiased(mu, b1, step)
         if revise_variance:
-            frozen = _stale_variance.revised(frozen, mu_hat, eps)
+            frozen = frozen_variance.revised(frozen, mu_hat, eps)
         frozen = jax.tree.map(lambda v, w: jnp.where(warm, v, w), fresh, frozen)
 
         adam = moments.precondition(mu_hat, frozen, eps)
@@ -300,4 +306,4 @@ def _max_rms_ratio(v: jax.Array, w: jax.Array, eps: float) -> jax.Array:
 
 def _saturated(squares: jax.Array) -> jax.Array:
     """Keep squares finite; an infinite one would make all later rates NaN."""
-    return jnp.where(jnp.isinf(squares), jnp.finfo(squares.dtype).max, squares)
+    return jnp.minimum(squares, jnp.finfo(squares.dtype).max)

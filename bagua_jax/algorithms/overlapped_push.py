@@ -8,13 +8,12 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
-from bagua_jax._internal import checks, precision
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import weights
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import precision, shards, weights
 from bagua_jax.algorithms.stochastic_gradient_push import biased_model
 from bagua_jax.entries import Late, algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, _mixing, _owned
+from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import MixingStep, Topology
 
 __all__ = ["OverlappedPushState", "Parcel", "overlapped_push"]
@@ -38,7 +37,7 @@ class OverlappedPushState(NamedTuple):
     def common_model(self, params):
         """Average the models and the messages in flight, weighted by mass."""
         masses = resizing.whole([parcel.mass for parcel in self.in_flight])
-        models = [_owned.node_rows(parcel.model, params) for parcel in self.in_flight]
+        models = [shards.node_rows(parcel.model, params) for parcel in self.in_flight]
         return resizing.by_mass(params, [self.mass, *masses], *models)
 
     def resized(self, like, params, workers):
@@ -139,7 +138,7 @@ def overlapped_push(
     checks.require_options(caller, staleness=staleness)
     require = functools.partial(_require_push_topology, staleness=staleness)
     graph = weights.graph_of(topology, axis_name, caller, require)
-    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         dtype = precision.wide_dtype(params)
@@ -152,12 +151,14 @@ def overlapped_push(
         return OverlappedPushState(jnp.zeros([], jnp.int32), *own)
 
     def step(updates, state, params, plan):
-        warn_of_zeros(caller, axis_name, *(parcel.model for parcel in state.in_flight))
+        shards.warn_of_zeros(
+            caller, axis_name, *(parcel.model for parcel in state.in_flight)
+        )
         peers = primitives.peer_axis(axis_name)
 
         def push(v, mixing: MixingStep):
             """Return the self weight, and the sum of the neighbours' messages."""
-            mixing = _mixing.conserving(mixing, v.dtype)
+            mixing = primitives.conserving(mixing, v.dtype)
             own, self_only = jnp.ones([], v.dtype), mixing._replace(sends=())
             share = primitives.mix(own, (), self_only, axis_name=peers)
             received = primitives.neighbours(v, mixing, axis_name=peers)
@@ -180,7 +181,7 @@ def overlapped_push(
 
         x = biased_model(params, updates, state.mass)
         models, masses = zip(Parcel(x, state.mass), *state.in_flight, strict=True)
-        if isinstance(models[-1], _owned.Owned):
+        if isinstance(models[-1], shards.Owned):
             # One device of a node has a mass in flight; the forms differ in which.
             local = axis_name[1]
             shares = primitives.c_fp_s(jnp.stack(masses[1:]), axis_name=local)

@@ -1,28 +1,27 @@
 """PowerSGD: gradients of matrices averaged through their low-rank factors."""
 
 import math
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import _guard, branches, primitives, resizing
-from bagua_jax._internal import checks, precision, traits, warning
+from bagua_jax import branches, primitives, resizing
+from bagua_jax._internal import checks, warning
 from bagua_jax._internal.workarounds.decompositions import qr
-from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.fusion import delay_until, materialize
 from bagua_jax._internal.workarounds.products import (
     low_rank_product,
     matmul,
     transposed_matmul,
 )
-from bagua_jax.algorithms import _one_copy, gradients
+from bagua_jax.algorithms import gradients, precision
 from bagua_jax.algorithms._kernel_layouts import warn_of_outputs_first
-from bagua_jax.algorithms._lost_rows import mean_or_zeros
 from bagua_jax.averaging import mean_together
 from bagua_jax.compressors import numerics
-from bagua_jax.entries import Sampling, algorithm
+from bagua_jax.entries import Facts, Sampling, algorithm
 from bagua_jax.primitives import AxisName
 
 __all__ = ["PowerSGDState", "powersgd"]
@@ -51,7 +50,7 @@ class PowerSGDState(NamedTuple):
             basis,
             like.basis,
         )
-        error = mean_or_zeros(self.error, workers)
+        error = resizing.mean_or_zeros(self.error, workers)
         return PowerSGDState(count, basis, error, optax.tree.zeros_like(like.stamp))
 
     def _emptied(self, width: int) -> "PowerSGDState":
@@ -248,83 +247,152 @@ def powersgd(
             stamp=None,
         )
 
+    def mean(tree):
+        arrays, structure = jax.tree.flatten(tree)
+        return structure.unflatten(mean_together(arrays, axis_name) if arrays else [])
+
+    def low_rank_step(grads, basis, error):
+        """Take the paper's step. Each letter is a list with all matrices."""
+        stacks = _Stacks(grads, basis, axis_name)
+        m = _stored(stacks.of_matrices(optax.tree.add(grads, error)))
+        q = stacks.of_bases(basis)
+
+        p, others = mean((jax.tree.map(matmul, m, q), stacks.others(grads)))
+        p = _by_shape(_orthonormal, p)
+        new_q = mean(jax.tree.map(transposed_matmul, m, p))
+        u = _products(p, new_q)
+        e = _stored(optax.tree.sub(m, u))
+
+        new_q = stacks.tree(_by_shape(_unit_columns, new_q, q), like=basis)
+        return (
+            stacks.tree(u, like=grads, others=others),
+            primitives.vary_like(new_q, basis),
+            stacks.tree(e, like=error),
+        )
+
     def step(grads, state, params, plan):
-        leaves, structure = jax.tree.flatten(grads)
-        bases = jax.tree.leaves(state.basis)
-        errors = jax.tree.leaves(state.error)
-        types = primitives.leaf_types(grads, axis_name)
-        # Group the matrices that have the same shape and vary over the same mesh axes.
-        # Small ones are multiplied together, which compiles faster but needs two more
-        # passes over memory.
-        groups: dict[Any, list[int]] = {}
-        for i, leaf in enumerate(leaves):
-            if is_compressed(leaf):
-                alone = i if leaf.size >= _MIN_UNBATCHED_SIZE else None
-                groups.setdefault((_matrix_shape(leaf), types[i], alone), []).append(i)
-        compressed = {i for group in groups.values() for i in group}
-
-        def exact_step(memories):
-            return precision.wide(mean_together(leaves, axis_name)), *memories[1:]
-
-        def low_rank_step(memories):
-            _, bases, errors = memories
-            corrected = [
-                jnp.stack([(leaves[i] + errors[i]).reshape(shape) for i in group])
-                for (shape, *_), group in groups.items()
-            ]
-            # Otherwise a CPU adds again for the new error, and then copies that.
-            corrected = [materialize(m, is_private=True) for m in corrected]
-            old = [jnp.stack([bases[i] for i in group]) for group in groups.values()]
-            rest = [i for i in range(len(leaves)) if i not in compressed]
-            products = [matmul(m, q) for m, q in zip(corrected, old, strict=True)]
-            sums = mean_together([*products, *(leaves[i] for i in rest)], axis_name)
-            means = dict(zip(rest, sums[len(groups) :], strict=True))
-            lefts = _by_shape(lambda p: qr(p)[0], sums[: len(groups)])
-            local_rights = list(map(transposed_matmul, corrected, lefts))
-            rights = mean_together(local_rights, axis_name) if groups else []
-            units = _by_shape(_unit_columns, rights, old)
-
-            new_bases, new_errors = list(bases), list(errors)
-            for g, group in enumerate(groups.values()):
-                estimate = low_rank_product(lefts[g], rights[g])
-                for k, i in enumerate(group):
-                    shape = leaves[i].shape
-                    means[i] = estimate[k].reshape(shape)
-                    new_bases[i] = primitives.vary_like(units[g][k], bases[i])
-                    new_errors[i] = (corrected[g][k] - estimate[k]).reshape(shape)
-            means = precision.wide([means[i] for i in range(len(leaves))])
-            return means, new_bases, new_errors
-
-        zeros = [jnp.zeros(x.shape, precision.wide_dtype(x)) for x in leaves]
-        results = zeros, bases, errors
-        if warmup_steps and groups:
-            mean, bases, errors = branches.update_one_of(
+        if warmup_steps and any(map(_is_basis, jax.tree.leaves(state.basis))):
+            zeros = jax.tree.map(_unvarying_zeros, grads)
+            u, basis, error = branches.update_one_of(
                 (state.count >= warmup_steps).astype(jnp.int32),
-                [exact_step, low_rank_step],
-                results,
+                [
+                    lambda carry: (mean(grads), *carry[1:]),
+                    lambda carry: low_rank_step(grads, *carry[1:]),
+                ],
+                (zeros, state.basis, state.error),
                 shares=(0, 1),
             )
         else:
-            mean, bases, errors = low_rank_step(results)
+            u, basis, error = low_rank_step(grads, state.basis, state.error)
         count = branches.increment(state.count)
-        bases, errors = structure.unflatten(bases), structure.unflatten(errors)
-        return structure.unflatten(mean), PowerSGDState(count, bases, errors, None)
+        return u, PowerSGDState(count, basis, error, stamp=None)
 
-    def recover(state, restart, params):
+    def recover(state, restart):
         # The errors' large parts cancel in their mean, and zero estimates the rest.
-        return state._replace(error=restart.if_copy(restart.cancelling, state.error))
+        return state._replace(error=restart.if_copy(restart.with_mean, state.error))
 
-    tx = gradients.transform(caller, init, step, axis_name)
-    tx = _one_copy.recovering(tx, recover, axis_name, caller)
-    # A guard around the recovery would need a copy of the errors in every step.
-    tx = tx._replace(update=_guard.guarded_inside(tx.update))
-    return traits.declare(tx, traits.Traits(hides_nothing=True, stays_finite=True))
+    facts = Facts(hides_nothing=True, stays_finite=True)
+    return gradients.transform(
+        caller, init, step, axis_name, recover=recover, facts=facts
+    )
+
+
+def _matrix_shape(leaf: Any) -> tuple[int, int]:
+    """Return the rows and columns of a leaf as a matrix; a vector is one column."""
+    shape = jnp.shape(leaf)
+    columns = shape[-1] if len(shape) > 1 else 1
+    return math.prod(shape) // max(columns, 1), columns
+
+
+def _is_basis(q: jax.Array) -> bool:
+    """Return whether a leaf of ``basis`` is a factor Q, and no placeholder."""
+    return len(q) > 1
+
+
+def _orthonormal(left: jax.Array) -> jax.Array:
+    return qr(left)[0]
 
 
 def _unit_columns(right: jax.Array, old: jax.Array) -> jax.Array:
     """Normalize the columns of factors [k, columns, rank]; zero ones stay ``old``."""
     length = numerics.length(right, axis=1)
     return jnp.where(length == 0, old, right / jnp.where(length == 0, 1, length))
+
+
+def _unvarying_zeros(x: jax.Array) -> jax.Array:
+    return jnp.zeros(x.shape, precision.wide_dtype(x))
+
+
+# --- batches and hints to the compiler, which change no result ---
+
+
+class _Stacks:
+    """The compressed leaves of a tree as stacks of matrices [k, rows, columns].
+
+    A leaf's matrix has a column for each row of its factor Q. Small matrices of one
+    shape and type share a stack, which compiles faster but needs two more passes over
+    memory.
+    """
+
+    def __init__(self, grads: optax.Updates, basis: optax.Updates, axis_name: AxisName):
+        leaves = jax.tree.leaves(grads)
+        types = primitives.leaf_types(grads, axis_name)
+        self._groups: dict[tuple, list[int]] = {}
+        self._others: list[int] = []
+        for i, (x, q) in enumerate(zip(leaves, jax.tree.leaves(basis), strict=True)):
+            if not _is_basis(q):
+                self._others.append(i)
+                continue
+            shape = x.size // len(q), len(q)
+            alone = i if x.size >= _MIN_UNBATCHED_SIZE else None
+            self._groups.setdefault((shape, types[i], alone), []).append(i)
+
+    def of_matrices(self, tree: optax.Updates) -> list[jax.Array]:
+        """Stack the compressed leaves."""
+        leaves = jax.tree.leaves(tree)
+        return [
+            jnp.stack([leaves[i].reshape(shape) for i in group])
+            for (shape, *_), group in self._groups.items()
+        ]
+
+    def of_bases(self, basis: optax.Updates) -> list[jax.Array]:
+        """Stack the factors Q."""
+        leaves = jax.tree.leaves(basis)
+        return [
+            jnp.stack([leaves[i] for i in group]) for group in self._groups.values()
+        ]
+
+    def others(self, tree: optax.Updates) -> list[jax.Array]:
+        """Return the leaves that are not compressed."""
+        leaves = jax.tree.leaves(tree)
+        return [leaves[i] for i in self._others]
+
+    def tree(
+        self, stacks: list[jax.Array], like: Any, others: Sequence[jax.Array] = ()
+    ) -> Any:
+        """Replace the compressed leaves of a tree, and the others if they are given."""
+        leaves, structure = jax.tree.flatten(like)
+        for stack, group in zip(stacks, self._groups.values(), strict=True):
+            for k, i in enumerate(group):
+                leaves[i] = stack[k].reshape(leaves[i].shape)
+        for i, x in zip(self._others, others, strict=False):
+            leaves[i] = x
+        return structure.unflatten(leaves)
+
+
+def _stored(stacks: list[jax.Array]) -> list[jax.Array]:
+    """Let a CPU compute new matrices once, in place of their inputs."""
+    return [materialize(stack, is_private=True) for stack in stacks]
+
+
+def _products(lefts: list[jax.Array], rights: list[jax.Array]) -> list[jax.Array]:
+    """Return each P Q^T. A CPU computes two at a time, so that few are in memory."""
+    products: list[jax.Array] = []
+    for left, right in zip(lefts, rights, strict=True):
+        if earlier := products[-2:-1]:
+            left = delay_until(left, earlier)
+        products.append(low_rank_product(left, right))
+    return products
 
 
 def _by_shape(fn: Callable[..., jax.Array], *lists: list[jax.Array]) -> list[jax.Array]:
@@ -339,10 +407,3 @@ def _by_shape(fn: Callable[..., jax.Array], *lists: list[jax.Array]) -> list[jax
         parts = jax.lax.split(joined, [len(lists[0][i]) for i in group])
         results.update(zip(group, parts, strict=True))
     return [results[i] for i in range(len(results))]
-
-
-def _matrix_shape(leaf: Any) -> tuple[int, int]:
-    """Return the rows and columns of a leaf as a matrix; a vector is one column."""
-    shape = jnp.shape(leaf)
-    columns = shape[-1] if len(shape) > 1 else 1
-    return math.prod(shape) // max(columns, 1), columns

@@ -1,20 +1,20 @@
 """QAdam: Adam whose momentum is averaged in 8 bits after a warm-up."""
 
-import functools
+from functools import partial
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
+from optax.tree import update_moment
 
-from bagua_jax import _guard, branches, buckets, primitives
-from bagua_jax._internal import checks, precision
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import _stale_variance, gradients, moments
+from bagua_jax import branches, buckets, primitives
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import frozen_variance, gradients, moments, precision, shards
 from bagua_jax.compressors import Compressor, blockwise, compatibility
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import ErrorFeedback, Memory, scatter_reduce
-from bagua_jax.primitives import AxisName, Errors, _by_array
+from bagua_jax.primitives import AxisName, Errors
 
 __all__ = ["QAdamState", "qadam"]
 
@@ -137,7 +137,10 @@ def qadam(
         "error_feedback='both'.",
         warns_by_length=True,
     )
-    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
+    c_lp_s = partial(
+        scatter_reduce, compressor=compressor, axis_name=axis_name, check=check_length
+    )
 
     def init(params):
         return QAdamState(
@@ -148,65 +151,52 @@ def qadam(
             error=storage.errors(params, error_feedback),
         )
 
-    def update(grads, state, params, plan):
-        warn_of_zeros(caller, axis_name, state.error)
-        step = branches.increment(state.count)
-        in_warmup = step <= warmup_steps
+    def step(grads, state, params, plan):
+        shards.warn_of_zeros(caller, axis_name, state.error)
+        count, key, mu, nu, error = state
+        t = branches.increment(count)
 
         def warm_up(carry):
             mu, nu = carry
             mean = primitives.exact_mean(grads, plan, axis_name=axis_name)
             mean = moments.without_spikes(mean)
-            mu = optax.tree.update_moment(mean, mu, b1, 1)
-            return mu, optax.tree.update_moment(mean, nu, b2, 2)
+            return update_moment(mean, mu, b1, 1), update_moment(mean, nu, b2, 2)
 
-        def exchange(own, error):
-            if error_feedback == "none" and _by_array.is_needed(plan, compressor):
-                check_length(-(-max(plan.sizes) // primitives.axis_size(axis_name)))
-                return _by_array.mean(own, plan, compressor, axis_name), error
-            key = jax.random.fold_in(state.key, step)
-            return scatter_reduce(
-                own,
-                error,
-                plan,
-                compressor,
-                axis_name=axis_name,
-                key=key,
-                check=check_length,
-            )
-
-        def compressed_step(carry):
+        def compress(carry):
             mu, nu, error = carry
-            old = _stale_variance.unless_dormant(mu, nu) if revise_variance else mu
-            own = optax.tree.update_moment(moments.without_spikes(grads), old, b1, 1)
-            mean, error = exchange(own, error)
+            old = frozen_variance.unless_dormant(mu, nu) if revise_variance else mu
+            own = update_moment(moments.without_spikes(grads), old, b1, 1)
+            mean, error = c_lp_s(own, error, plan, key=jax.random.fold_in(key, t))
             mean = primitives.vary_like(mean, mu)
             if not revise_variance:
                 return mean, nu, error
-            mu, nu = _stale_variance.added_up(mu, mean, nu, eps)
-            nu = _stale_variance.revised(nu, moments.unbiased(mu, b1, step), eps)
-            return mu, nu, error
+            mu, nu = frozen_variance.added_up(mu, mean, nu, eps)
+            return (
+                mu,
+                frozen_variance.revised(nu, moments.unbiased(mu, b1, t), eps),
+                error,
+            )
 
-        mu, nu = branches.update_if(
-            in_warmup, warm_up, (state.mu, state.nu), shares=(1, 0)
-        )
+        is_warm = t <= warmup_steps
+        mu, nu = branches.update_if(is_warm, warm_up, (mu, nu), shares=(1, 0))
         mu, nu, error = branches.update_if(
-            ~in_warmup, compressed_step, (mu, nu, state.error), shares=(0, 1)
+            ~is_warm, compress, (mu, nu, error), shares=(0, 1)
         )
-        mu_hat = moments.unbiased(mu, b1, step)
-        seen = jnp.where(in_warmup, step.astype(jnp.float32), jnp.inf)
-        nu_hat = moments.unbiased(nu, b2, seen)
+        mu_hat = moments.unbiased(mu, b1, t)
+        # After the warm-up, `freeze` has corrected nu.
+        nu_hat = moments.unbiased(nu, b2, jnp.where(is_warm, jnp.float32(t), jnp.inf))
         direction = moments.precondition(mu_hat, nu_hat, eps)
         direction = moments.decayed(direction, params, weight_decay, caller)
-        updates = moments.descend(direction, learning_rate, state.count, grads)
-        return updates, QAdamState(step, state.key, mu, nu, error)
+        updates = moments.descend(direction, learning_rate, count, grads)
+        return updates, QAdamState(t, key, mu, nu, error)
 
     def freeze(state):
         """Store the bias-corrected variance after step W, even if that step was bad."""
-        corrected = functools.partial(moments.unbiased, decay=b2, step=state.count)
+        corrected = partial(moments.unbiased, decay=b2, step=state.count)
         is_due = state.count == warmup_steps
         nu = branches.update_if(is_due, corrected, state.nu, shares=(1, 0))
         return state._replace(nu=nu)
 
-    tx = gradients.transform(caller, init, update, axis_name, bucket_bytes)
-    return tx._replace(update=_guard.guarded(tx.update, axis_name, freeze))
+    return gradients.transform(
+        caller, init, step, axis_name, bucket_bytes, finish=freeze
+    )

@@ -8,13 +8,8 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import (
-    checks,
-    precision,
-    restarts,
-    running_statistics,
-)
-from bagua_jax.algorithms import rates, weights
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import precision, rates, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
@@ -146,12 +141,12 @@ def quasi_global_momentum(
     def step(updates, state, params, plan):
         rate = rates.at(learning_rate, state.count)
         decay = jnp.maximum(momentum, smoothing)
-        factor = restarts.momentum_factor(learning_rate, state.count, decay)
+        factor = rates.momentum_factor(learning_rate, state.count, decay)
         direction = optax.tree.scale(factor, state.direction)
 
         adapted = weights.adapt(params, updates, axis_name)
         half = jax.tree.map(lambda x, m: x - rate * momentum * m, adapted, direction)
-        half = running_statistics.replaced(half, adapted)
+        half = weights.with_statistics(half, adapted)
         mixed = weights.mix(half, plan, graph(), axis_name, state.count)
         direction = jax.tree.map(
             lambda m, x, y: smoothing * m + (1 - smoothing) * rates.divide(x - y, rate),

@@ -9,8 +9,7 @@ import numpy as np
 import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import weights
+from bagua_jax.algorithms import shards, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import Memory
 from bagua_jax.primitives import AxisName
@@ -31,7 +30,7 @@ class RelaySGDState(NamedTuple):
     # worker-local.
     offsets: tuple[optax.Params, ...]
 
-    _is_relative = True  # to the model; `local_training` resets it for a pruned weight
+    is_relative = True  # to the model; `local_training` resets it for a pruned weight
 
     def resized(self, like, params, workers):
         """Replace all messages by the new model, as at the start."""
@@ -128,7 +127,7 @@ def relay_sgd(
             f"{', '.join(map(repr, _MAX_DEGREES))}, got {topology!r}. Pass any other "
             "tree as a Topology, such as topologies.star(8)."
         )
-    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         if isinstance(topology, Topology):
@@ -139,7 +138,7 @@ def relay_sgd(
         return RelaySGDState(jnp.zeros([], jnp.int32), offsets)
 
     def step(updates, state, params, plan):
-        warn_of_zeros(caller, axis_name, *state.offsets)
+        shards.warn_of_zeros(caller, axis_name, *state.offsets)
         tree = graph()
         mixing, peers = tree.steps[0], primitives.peer_axis(axis_name)
         links = [mixing._replace(sends=(send,)) for send in mixing.sends]

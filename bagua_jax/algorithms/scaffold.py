@@ -8,8 +8,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import buckets, resizing
-from bagua_jax._internal import checks, running_statistics
-from bagua_jax._internal.state_fields import SharedCopy
+from bagua_jax._internal import checks
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
@@ -120,7 +119,7 @@ def scaffold(
 
     def outer_step(x, move):
         stepped = jax.tree.map(lambda x, move: x + outer_learning_rate * move, x, move)
-        return running_statistics.replaced(stepped, optax.tree.add(x, move))
+        return weights.with_statistics(stepped, optax.tree.add(x, move))
 
     def end_round(client, y, x, c_i, c):
         def control(c_i, c, y, x):
@@ -141,7 +140,7 @@ def scaffold(
         corrected = jax.tree.map(
             lambda y, c_i, c: y + (s * (c - c_i)).astype(y.dtype), y, c_i, c
         )
-        y = running_statistics.replaced(corrected, y)
+        y = weights.with_statistics(corrected, y)
         end = functools.partial(end_round, client)
         y, *rest = client.at_end(end, y, x, c_i, c)
         return y, ScaffoldState(count, *rest)
@@ -155,5 +154,5 @@ def scaffold(
         warmup_steps,
         local_steps=local_steps,
         counter="count",
-        model_copy=SharedCopy("anchor"),
+        model_copy=weights.SharedCopy("anchor"),
     )

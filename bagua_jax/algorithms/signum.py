@@ -9,8 +9,8 @@ import optax
 from jax import lax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, precision
-from bagua_jax.algorithms import gradients
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import gradients, precision
 from bagua_jax.algorithms.moments import decayed, descend
 from bagua_jax.compressors import Compressor, CompressorFacts
 from bagua_jax.compressors.numerics import all_finite

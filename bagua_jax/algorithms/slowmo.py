@@ -8,9 +8,8 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import buckets
-from bagua_jax._internal import checks, restarts, running_statistics
+from bagua_jax._internal import checks
 from bagua_jax._internal.in_optax import place
-from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax._internal.warning import warn
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import Sampling, algorithm
@@ -159,7 +158,7 @@ def slowmo(
             rate = rates.at(learning_rate, client.count)
             period = client.period
             decay = outer_momentum ** (1 / period)
-            factor = restarts.momentum_factor(
+            factor = rates.momentum_factor(
                 learning_rate, client.count, decay, since=period, interval=period
             )
             move = optax.tree.sub(anchor, mean)
@@ -173,7 +172,7 @@ def slowmo(
             velocity = jax.tree.map(
                 lambda v, d: v + rates.divide(d, rate), decayed, move
             )
-            anchor = running_statistics.replaced(anchor, mean)
+            anchor = weights.with_statistics(anchor, mean)
             return anchor, anchor, velocity
 
         x, *slow = client.at_end(slow_step, x, state.anchor, state.slow_velocity)
@@ -188,5 +187,5 @@ def slowmo(
         warmup_steps,
         local_steps=local_steps,
         counter="count",
-        model_copy=SharedCopy("anchor"),
+        model_copy=weights.SharedCopy("anchor"),
     )

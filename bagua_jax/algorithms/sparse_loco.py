@@ -7,15 +7,13 @@ import optax
 
 from bagua_jax import aggregators, buckets, stacking
 from bagua_jax._internal.warning import warn
-from bagua_jax._storage import Storage
-from bagua_jax.algorithms import weights
+from bagua_jax.algorithms import shards, weights
 from bagua_jax.algorithms.diloco import outer_steps
-from bagua_jax.algorithms.weights._averages import with_exact_statistics
 from bagua_jax.averaging import Averaging, averaging
 from bagua_jax.compressors import Compressor, block_topk, chain, identity, table
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, Errors, _owned
+from bagua_jax.primitives import AxisName, Errors
 
 __all__ = ["sparse_loco"]
 
@@ -114,7 +112,7 @@ def sparse_loco(
     outer = weights.outer_optimizer(caller, outer_learning_rate, 0.0, None, axis_name)
     return outer_steps(
         caller,
-        with_exact_statistics(exchange, caller, axis_name),
+        weights.with_exact_statistics(exchange, caller, axis_name),
         outer,
         axis_name,
         local_steps,
@@ -134,7 +132,7 @@ def sparse_exchange(
 ) -> Averaging:
     """Return the ``Averaging`` of :func:`sparse_loco`; see its arguments there."""
     caller = "sparse_loco"
-    owners = Storage.of(caller, memory, axis_name, bucket_bytes).owners
+    owners = shards.Storage.of(caller, memory, axis_name, bucket_bytes).owners
     published = chain(block_topk(64 / 4096), table(2))
     compressor = published if compressor is None else compressor
 
@@ -184,8 +182,8 @@ def _split_by_ndim(matrices: Averaging, vectors: Averaging, caller: str) -> Aver
 
     def join(tree, parts) -> Any:
         """Build a tree like ``tree`` from each group's (positions, tree)."""
-        if isinstance(parts[0][1], _owned.Owned):
-            return _owned.joined([part for _, part in parts])
+        if isinstance(parts[0][1], shards.Owned):
+            return shards.joined([part for _, part in parts])
         leaves = {}
         for positions, part in parts:
             leaves.update(zip(positions, jax.tree.leaves(part), strict=True))
@@ -207,7 +205,7 @@ def _split_by_ndim(matrices: Averaging, vectors: Averaging, caller: str) -> Aver
         sent, unsent = [], []
         for exchange, positions in groups(tree):
             own = select(tree, positions)
-            if isinstance(errors.worker, _owned.Owned):
+            if isinstance(errors.worker, shards.Owned):
                 old = errors._replace(worker=errors.worker.only(own))
             else:
                 old = errors._replace(worker=select(errors.worker, positions))

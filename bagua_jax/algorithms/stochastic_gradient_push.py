@@ -7,8 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
-from bagua_jax._internal import precision
-from bagua_jax.algorithms import weights
+from bagua_jax.algorithms import precision, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology

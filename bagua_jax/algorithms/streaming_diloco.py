@@ -10,10 +10,7 @@ import optax
 
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks, outer_sgd
-from bagua_jax._internal.state_fields import SharedCopy
-from bagua_jax._storage import warn_of_zeros
-from bagua_jax.algorithms import weights
-from bagua_jax.algorithms.weights._averages import with_exact_statistics
+from bagua_jax.algorithms import shards, weights
 from bagua_jax.averaging import Plan, averaging, merge
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Late, algorithm
@@ -196,7 +193,7 @@ def streaming_diloco(
         bucket_bytes=bucket_bytes,
     )
     if compressor is not None:
-        exchange = with_exact_statistics(exchange, caller, axis_name)
+        exchange = weights.with_exact_statistics(exchange, caller, axis_name)
     layers = (layers,) if isinstance(layers, str) else tuple(layers)
     offsets = np.array([(p + 1) * local_steps // fragments for p in range(fragments)])
 
@@ -212,7 +209,9 @@ def streaming_diloco(
         return StreamingDiLoCoState(*start, model, tuple(states))
 
     def step(x, state, plan):
-        warn_of_zeros(caller, axis_name, *(part.error for part in state.fragments))
+        shards.warn_of_zeros(
+            caller, axis_name, *(part.error for part in state.fragments)
+        )
         count, key = branches.increment(state.count), state.key
         owners = _assign_fragments(x, fragments, layers, caller)
         own, structure = jax.tree.flatten(x)
@@ -278,7 +277,7 @@ def streaming_diloco(
         step,
         axis_name,
         warmup_steps=warmup_steps,
-        model_copy=SharedCopy("anchor"),
+        model_copy=weights.SharedCopy("anchor"),
     )
 
 

@@ -8,13 +8,17 @@ import optax
 from jax import lax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, precision, restarts
-from bagua_jax._internal.in_optax import place
-from bagua_jax._internal.state_fields import SharedCopy
-from bagua_jax._storage import Storage, warn_of_zeros
-from bagua_jax.algorithms import _stale_variance, moments, rates, weights
+from bagua_jax._internal import checks
+from bagua_jax.algorithms import (
+    frozen_variance,
+    moments,
+    precision,
+    rates,
+    shards,
+    weights,
+)
 from bagua_jax.compressors import Compressor, compatibility, sign
-from bagua_jax.entries import algorithm
+from bagua_jax.entries import Facts, algorithm
 from bagua_jax.error_feedback import Memory, scatter_reduce
 from bagua_jax.primitives import AxisName, Errors
 
@@ -190,14 +194,14 @@ def zero_one_adam(
     )
 
     policy = var_freeze_step, local_step_scaler, local_step_clipper
-    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
+    storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def restart_factor(count):
         # The momentum dates from the last whole interval, and from the steps since.
         back = 1 + jnp.arange(2 * local_step_clipper)
         since = jnp.where(jnp.cumsum(_is_sync(count - back, *policy)) < 2, back, 1)
         fading = b1 ** (1 / _sync_interval(count, *policy))
-        return restarts.momentum_factor(
+        return rates.momentum_factor(
             learning_rate, count, fading, since=since, interval=local_step_clipper
         )
 
@@ -243,15 +247,13 @@ def zero_one_adam(
         )
 
     def step(updates, state, params, plan):
-        cure = "Pass its own weight_decay, and a schedule as its learning rate."
-        place.require_none_undone(caller, updates, cure)
-        warn_of_zeros(caller, axis_name, state.error)
+        shards.warn_of_zeros(caller, axis_name, state.error)
         primitives.require_local(updates, axis_name, caller)
         plan = buckets.plan(updates, bucket_bytes, axis_name)
         rate = rates.at(learning_rate, state.count)
         unfrozen_steps = jnp.minimum(state.count, var_freeze_step)
         seen = _variance_updates(unfrozen_steps, var_update_scaler)
-        limit = _stale_variance.bound(b2, seen)
+        limit = frozen_variance.bound(b2, seen)
 
         mu = optax.tree.scale(restart_factor(state.count), state.mu)
         mu = optax.tree.update_moment(moments.without_spikes(updates), mu, b1, 1)
@@ -278,17 +280,17 @@ def zero_one_adam(
             mean_momentum = jax.tree.map(lambda u: u / total, mean)
             if revise_variance:
                 per_step = optax.tree.scale(1 / peak_total(state.count, total), mean)
-                sums, woken = _stale_variance.added_up(dormant, per_step, nu, eps)
+                sums, woken = frozen_variance.added_up(dormant, per_step, nu, eps)
                 # At the first step every variance is 0, because it is one step late.
                 is_counted = (state.count > 0) & ~is_idle
                 mean_momentum = jax.tree.map(
                     lambda m, v, new: jnp.where(is_counted & (v == 0), new, m),
                     mean_momentum,
                     nu,
-                    _stale_variance.unless_dormant(sums, woken),
+                    frozen_variance.unless_dormant(sums, woken),
                 )
                 dormant, nu = optax.tree.where(is_counted, (sums, woken), (dormant, nu))
-                nu = _stale_variance.revised(nu, per_step, eps, limit)
+                nu = frozen_variance.revised(nu, per_step, eps, limit)
             anchor = optax.tree.sub(anchor, moments.precondition(mean, nu, eps))
             mu, error = jax.tree.map(
                 lambda old, new: jnp.where(is_idle, old, new),
@@ -308,7 +310,7 @@ def zero_one_adam(
         # can be preconditioned at once.
         move = moments.precondition(moved, nu, eps)
         if revise_variance:
-            move = _stale_variance.clipped(move, limit * peak_total(state.count, total))
+            move = frozen_variance.clipped(move, limit * peak_total(state.count, total))
         x = optax.tree.sub(anchor, move)
 
         def update_variance(nu):
@@ -323,8 +325,15 @@ def zero_one_adam(
             count, state.key, mu, nu, moved, total, anchor, error, dormant
         )
 
+    cure = "Pass its own weight_decay, and a schedule as its learning rate."
     return weights.transform_updates(
-        caller, init, step, axis_name, bucket_bytes, model_copy=SharedCopy("anchor")
+        caller,
+        init,
+        step,
+        axis_name,
+        bucket_bytes,
+        model_copy=weights.SharedCopy("anchor"),
+        facts=Facts(if_undone=cure),
     )
 
 

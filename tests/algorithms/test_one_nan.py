@@ -147,7 +147,7 @@ def test_a_state_is_guarded_once_and_only_if_it_holds_memory(devices, monkeypatc
 
         return workers.spmd(step, in_specs=workers.spec)
 
-    assert guards_in(direct(feedback), x) == 4  # three trees and the stamp
+    assert guards_in(direct(feedback), x) == 3  # its three trees
     assert guards_in(direct(bagua_jax.skip_not_finite(feedback, AXIS)), x) == 0
     random = algorithms.compressed_sgd(compressors.qsgd(7), axis_name=AXIS)
     assert guards_in(direct(random), x) == 0

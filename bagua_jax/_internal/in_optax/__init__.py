@@ -3,8 +3,9 @@
 :mod:`.place` refuses a wrong place in a chain, :mod:`.effects` finds out what the
 other transforms do, and :mod:`.purity` which of them it may trace. :mod:`.templates`
 serves ``optax.tree.map_params``.
-:mod:`.per_worker` types an optimizer before an exchange of models, and
-:mod:`.taking_back` finds out whether it undoes that exchange.
+:mod:`.own_momentum` refuses a second momentum. :mod:`.per_worker` types an optimizer
+before an exchange of models, and :mod:`.taking_back` finds out whether it undoes that
+exchange.
 """
 
 import functools
@@ -15,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal import mesh_axes, plain_means, traits
+from bagua_jax._internal import facts, mesh_axes
 from bagua_jax._internal.in_optax import own_momentum, place, templates
 from bagua_jax._internal.in_optax.own_momentum import Momentum
 from bagua_jax._internal.jaxprs import forms
@@ -47,22 +48,28 @@ def fitted(
         if not isinstance(tx, optax.GradientTransformation):
             return tx
         axis_name = kwargs.get("axis_name", ())
-        is_exact = plain_means.declared(tx) == plain_means.PlainMean(1.0)
+        known = facts.of(tx)
+        is_exact = known.share == 1 and not known.shared_range
         algorithm = place.Algorithm(
             factory.__name__, placement, axis_name, takes_updates, is_exact
         )
         momentum = None
         if momentum_argument:
             momentum = Momentum.of_call(factory, momentum_argument, args, kwargs)
-        update = guard(tx.update, placement, axis_name)
+        update = tx.update
+        if not known.is_guarded:
+            update = guard(update, placement, axis_name)
+            known = known._replace(is_guarded=placement != "weight")
         new = tx._replace(
             init=functools.partial(_fitted_init, tx.init, algorithm),
-            update=functools.partial(_fitted_update, update, algorithm, momentum),
+            update=functools.partial(
+                _fitted_update, update, algorithm, momentum, known
+            ),
         )
         functools.update_wrapper(new.init, tx.init)
-        functools.update_wrapper(new.update, tx.update)  # also copies its marks
+        functools.update_wrapper(new.update, tx.update)
         getattr(new, "__dict__", {}).update(getattr(tx, "__dict__", {}))
-        return traits.declare(new, traits.of(tx))
+        return new
 
     return make
 
@@ -90,6 +97,7 @@ def _fitted_update(
     update: Any,
     algorithm: place.Algorithm,
     momentum: Momentum | None,
+    _: facts.Facts,
     /,
     *args,
     **kwargs,

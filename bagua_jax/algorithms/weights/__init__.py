@@ -7,12 +7,18 @@ optimizer's step. If parameters are narrower than float32, these functions add a
 sum. With any other state, or if that name is taken, the model is rounded with a dither.
 """
 
+from bagua_jax._internal.state_fields import SharedCopy
 from bagua_jax.algorithms._client import Client
+from bagua_jax.algorithms._one_copy import Restart
 from bagua_jax.algorithms.weights._averages import (
     average,
     average_every_h_steps,
     every_h_steps,
+    num_models,
     outer_optimizer,
+    whole_norms,
+    with_exact_statistics,
+    with_statistics,
 )
 from bagua_jax.algorithms.weights._gossip import (
     compressed_gossip,
@@ -21,11 +27,15 @@ from bagua_jax.algorithms.weights._gossip import (
     exchange_with_numbers,
     graph_of,
     mix,
+    mix_as_stored,
     send,
 )
 from bagua_jax.algorithms.weights._transforms import (
     adapt,
+    drift,
     transform,
+    transform_around,
+    transform_before_updates,
     transform_updates,
     updates_to,
     worker_copy,
@@ -38,6 +48,16 @@ from bagua_jax.topologies.needs import (
 
 __all__ = [
     "Client",
+    "Restart",
+    "SharedCopy",
+    "drift",
+    "mix_as_stored",
+    "num_models",
+    "transform_around",
+    "transform_before_updates",
+    "whole_norms",
+    "with_exact_statistics",
+    "with_statistics",
     "adapt",
     "average",
     "average_every_h_steps",

@@ -55,6 +55,29 @@ def average_every_h_steps(
     return branches.update_every(due, local_steps, mean, x, has_warmup=warmup_steps > 0)
 
 
+def with_statistics(tree: Any, source: Any) -> Any:
+    """Give a tree like the model the running statistics of another one.
+
+    These are leaves of the type ``nnx.BatchStat``, and those that ``local_training``
+    finds. They must be averaged, because an extrapolated variance can be negative.
+    """
+    return running_statistics.replaced(tree, source)
+
+
+def whole_norms(norms: Any) -> Any:
+    """Turn a tree of Euclidean norms into those of the whole leaves.
+
+    Under ``local_training`` a device may have only a shard of each leaf. Then this
+    communicates inside the worker; elsewhere it changes nothing.
+    """
+    return _whole_leaves.norms(norms)
+
+
+def num_models(axis_name: AxisName, caller: str) -> int:
+    """Count the models; under ``local_training``, the devices of a node share one."""
+    return _whole_leaves.num_workers(axis_name, caller)
+
+
 def with_exact_statistics(
     exchange: Averaging,
     caller: str,

@@ -12,6 +12,7 @@ import optax
 from bagua_jax import branches, buckets, primitives, topologies
 from bagua_jax._internal import remainders
 from bagua_jax._storage import Storage, warn_of_zeros
+from bagua_jax.algorithms._one_copy import Recover
 from bagua_jax.algorithms.weights._transforms import transform
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.error_feedback import Memory
@@ -175,6 +176,7 @@ def compressed_gossip(
     bucket_bytes: int,
     seed: int,
     memory: Memory | None = None,
+    recover: Recover | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Make an optax transform of gossip whose messages are compressed.
 
@@ -193,6 +195,7 @@ def compressed_gossip(
         bucket_bytes: target bucket size in bytes.
         seed: random seed of the compressor.
         memory: its ``owners`` lets a device store only its shard of the memories.
+        recover: as in ``gradients.transform``.
     """
     resolve = graph_of(topology, axis_name, caller, static(why_static))
     check_length = compatibility.require_compressor(caller, compressor)
@@ -227,7 +230,7 @@ def compressed_gossip(
         )
         return x, make_state(branches.increment(state.count), state.key, *new)
 
-    return transform(caller, init, step, axis_name, bucket_bytes)
+    return transform(caller, init, step, axis_name, bucket_bytes, recover=recover)
 
 
 def exchange_with_numbers(

@@ -12,10 +12,13 @@ import optax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision, remainders, state_fields
 from bagua_jax._internal.extra_args import given_to
+from bagua_jax._internal.facts import Facts
 from bagua_jax._internal.local_steps import LINK_RECORDS
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.workarounds import differences
-from bagua_jax.algorithms import _client, _first_update
+from bagua_jax.algorithms import _around, _client, _first_update
+from bagua_jax.algorithms._assembly import assemble
+from bagua_jax.algorithms._one_copy import Recover
 from bagua_jax.primitives import AxisName, _owned
 
 
@@ -31,6 +34,8 @@ def transform(
     counter: str | None = None,
     seed: int | None = None,
     model_copy: str | None = None,
+    recover: Recover | None = None,
+    facts: Facts = Facts(),  # noqa: B008  (immutable)
 ) -> optax.GradientTransformationExtraArgs:
     """Make an optax transform from an algorithm's step on each worker's model.
 
@@ -54,6 +59,9 @@ def transform(
         model_copy: a field of the state that ``init`` fills with the parameters, or
             with a tuple of copies. The first update takes them again, in case weights
             were loaded in between. A warm-up takes a field ``anchor`` by default.
+            Write ``SharedCopy(name)`` if the copies must start equal on all workers.
+        recover: (state, restart) -> state; see ``gradients.transform``.
+        facts: what the algorithm guarantees.
     """
 
     def step_from_updates(updates, state, params, plan, **extra_args):
@@ -70,8 +78,15 @@ def transform(
         sees_updates=False,
     )
     tx = _build(caller, init, step_from_updates, rounds, model_copy)
-    has_client = _client.is_asked_by(step, positional=3)
-    return _client.supplying(tx, caller, rounds) if has_client else tx
+    return assemble(
+        caller,
+        tx,
+        rounds,
+        has_client=_client.is_asked_by(step, positional=3),
+        has_equal_results=False,
+        recover=recover,
+        facts=facts,
+    )
 
 
 def transform_updates(
@@ -86,6 +101,8 @@ def transform_updates(
     counter: str | None = None,
     seed: int | None = None,
     model_copy: str | None = None,
+    recover: Recover | None = None,
+    facts: Facts = Facts(),  # noqa: B008  (immutable)
 ) -> optax.GradientTransformationExtraArgs:
     """Make an optax transform like :func:`transform`, from a four-argument step.
 
@@ -101,8 +118,15 @@ def transform_updates(
         seed=seed,
     )
     tx = _build(caller, init, step, rounds, model_copy)
-    has_client = _client.is_asked_by(step, positional=4)
-    return _client.supplying(tx, caller, rounds) if has_client else tx
+    return assemble(
+        caller,
+        tx,
+        rounds,
+        has_client=_client.is_asked_by(step, positional=4),
+        has_equal_results=False,
+        recover=recover,
+        facts=facts,
+    )
 
 
 def _build(
@@ -199,6 +223,73 @@ def transform_before_updates(
         return optax.tree.cast_like(moves, updates), state
 
     return optax.GradientTransformationExtraArgs(rounding.init, update_fn)
+
+
+def transform_around(
+    caller: str,
+    optimizer: optax.GradientTransformation,
+    correct: _around.Correct,
+    init: Callable[[Any], Any],
+    step: Callable[..., tuple[Any, Any]],
+    axis_name: AxisName,
+    *,
+    local_steps: int,
+) -> optax.GradientTransformationExtraArgs:
+    """Do :func:`transform` for an algorithm that also acts before its optimizer.
+
+    Its state needs the fields ``count`` and ``anchor``, a copy of the model that is
+    equal on all workers. The transform's state is a pair, with the optimizer's first.
+    For configs, also give ``correct`` to ``@algorithm(corrects=...)``.
+
+    Args:
+        caller: the algorithm, named in errors.
+        optimizer: the workers' optimizer.
+        correct: (gradient, state, params) -> the gradient for the optimizer.
+        init: params -> state.
+        step: as in :func:`transform`.
+        axis_name: the workers' axis.
+        local_steps: the steps of a round.
+    """
+    if not isinstance(optimizer, optax.GradientTransformation):
+        raise ValueError(
+            f"{caller}: optimizer must be an optax transform, got {optimizer!r}. "
+            f"Write {caller}(optax.sgd(0.1), ...)."
+        )
+    exchange = partial(
+        transform,
+        caller,
+        init,
+        step,
+        axis_name,
+        local_steps=local_steps,
+        counter="count",
+    )
+    if optimizer is _around.APART:
+        return exchange(model_copy=state_fields.SharedCopy("anchor"))
+    chain = _around.around(correct, optimizer, exchange())
+
+    def update(updates, state: Any, params: Any = None, **extra_args):
+        checks.require_weights(updates, params, axis_name, caller)
+        # Steps are faster if the anchor is renewed before the correction reads it.
+        own = _first_update.renewed(
+            state[1], "anchor", params, axis_name, caller=caller
+        )
+        return chain.update(updates, (state[0], own), params, **extra_args)
+
+    return optax.GradientTransformationExtraArgs(chain.init, update)
+
+
+def drift(state: Any, params: optax.Params) -> optax.Updates:
+    """Return ``params - state.anchor`` without the rounding of 16-bit parameters.
+
+    It serves ``correct`` of :func:`transform_around`.
+    """
+    state, y = remainders.as_seen_by_step(state, params)
+    # A 16-bit model without remainders starts each round at the rounded anchor.
+    x = jax.tree.map(
+        lambda x, y: remainders.rounded(x, jnp.result_type(y)), state.anchor, y
+    )
+    return optax.tree.sub(y, x)
 
 
 def _with_warmup(

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from bagua_jax._internal import plain_means, warning
+from bagua_jax._internal import facts, warning
 from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.mesh_axes import Layout
 from bagua_jax.compressors import Compressor
@@ -42,15 +42,14 @@ class Price(NamedTuple):
     def of(cls, exchange: object) -> "Price":
         """Read the price of a compressor or an algorithm."""
         if isinstance(exchange, Compressor):
-            return cls(plain_means.share_of(exchange), exchange)
-        mean = plain_means.declared(exchange)
-        return cls(None if mean is None else mean.share)
+            return cls(facts.share_of(exchange), exchange)
+        return cls(facts.of(exchange).share)
 
     def with_eight_bits(self, size: int, n: int) -> float:
         """Return the share that 8 bits would send of an array; short rows cost more."""
         if self.codec is None or not self.share:
             return EIGHT_BITS
-        own = plain_means.share_of(self.codec, -(-size // n))
+        own = facts.share_of(self.codec, -(-size // n))
         return min(EIGHT_BITS * own / self.share, 1.0)
 
 

@@ -17,7 +17,7 @@ from jax import lax
 from jax.core import Tracer
 
 from bagua_jax import buckets
-from bagua_jax._internal import debugging, mesh_axes, plain_means, warning
+from bagua_jax._internal import debugging, facts, mesh_axes, warning
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.mesh_axes import Layout
 from bagua_jax.compressors import Compressor, compatibility
@@ -175,7 +175,7 @@ def _make(
     for compressor in for_weights.values():
         _check_compressor(compressor, "gather_weights", caller)
     # A compressor that sends more than float32, such as topk(0.9), is not exact.
-    is_exact = {price.share, *map(plain_means.share_of, for_weights.values())} == {1}
+    is_exact = {price.share, *map(facts.share_of, for_weights.values())} == {1}
 
     def run(grad_fn, params, /, *args, **kwargs):
         _require_global_view(grid, caller)
@@ -300,7 +300,7 @@ def _watch_inputs(compressor: Compressor, traced: gradient.Traced, params: Any) 
 
 def _check_ranges(exchange: Any, params: Any, caller: str) -> None:
     """Warn if the queries and keys of attention would be rounded with other arrays."""
-    limit = getattr(plain_means.declared(exchange), "shared_range", 0)
+    limit = facts.of(exchange).shared_range
     pairs = zip(trees.names(params), jax.tree.leaves(params), strict=True)
     small = [name for name, x in pairs if x.nbytes < limit and x.ndim > 1]
     found = [next(filter(kind.search, small), None) for kind in _QUERIES_AND_KEYS]

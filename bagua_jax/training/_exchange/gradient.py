@@ -9,9 +9,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import eval_jaxpr
 
+from bagua_jax._internal.facts import share_of
 from bagua_jax._internal.jaxprs.forms import Body
 from bagua_jax._internal.mesh_axes import Layout
-from bagua_jax._internal.plain_means import share_of
 from bagua_jax.compressors import Compressor
 from bagua_jax.training._exchange import (
     arguments,

@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 
 from bagua_jax import _guard, primitives
-from bagua_jax._internal import traits
+from bagua_jax._internal import facts
 from bagua_jax._internal.workarounds.fusion import no_fuse
 from bagua_jax.compressors import numerics
 from bagua_jax.primitives import AxisName
@@ -25,10 +25,10 @@ def is_finite(
     exchange: Any, grads: Any, means: Any, axis_name: AxisName, *, is_sharded: bool
 ) -> jax.Array:
     """Return on each worker whether all gradients and their means are finite."""
-    own = traits.of(exchange)
+    own = facts.of(exchange)
     if is_sharded and own.stays_finite:
         sizes = (numerics.largest_magnitude(x, None) for x in jax.tree.leaves(grads))
-        flags = [size <= traits.LARGEST for size in sizes]  # false for NaN
+        flags = [size <= facts.LARGEST for size in sizes]  # false for NaN
     else:
         checked = means if own.hides_nothing else (grads, means)
         flags = list(map(numerics.all_finite, jax.tree.leaves(checked)))

@@ -14,7 +14,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import _guard, processes, resizing
-from bagua_jax._internal import debugging, jaxprs, mesh_axes, placeholders, traits
+from bagua_jax._internal import debugging, facts, jaxprs, mesh_axes, placeholders
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._internal.extra_args import accepting
 from bagua_jax._internal.old_versions import layouts
@@ -451,7 +451,7 @@ def average(
     scale = None if loss_scale is None or not plan.names else jnp.asarray(loss_scale)
     # The parts add up to the gradient, and an algorithm averages. An encoder multiplies
     # them by n as it reads them. The exact mean has none, so its reader multiplies.
-    is_linear = traits.of(exchange).is_linear
+    is_linear = facts.of(exchange).is_linear
 
     def as_gradient(t: Terms) -> jax.Array:
         # n times a part may overflow float16. State is kept in float32 or wider.

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import optax
 from jax.sharding import NamedSharding
 
-from bagua_jax._internal import mesh_axes, traits
+from bagua_jax._internal import facts, mesh_axes
 from bagua_jax._internal.extra_args import on_parts
 from bagua_jax._internal.mesh_axes import Layout
 from bagua_jax.training._exchange import trees
@@ -72,7 +72,7 @@ def wrap(
 
     wrapped = optax.GradientTransformationExtraArgs(init_fn, update_fn)
     # With `is_linear` it would round differently from the form with `num_shards`.
-    return traits.declare(wrapped, traits.of(tx)._replace(is_linear=False))
+    return facts.stated(wrapped, facts.of_parts(tx)._replace(is_linear=False))
 
 
 def _compiled(fn: Any, params: Any) -> Any:

@@ -280,4 +280,4 @@ def stored(state: Any) -> list[jax.Array]:
 
 
 def _is_relative(state: Any) -> bool:
-    return hasattr(state, "_is_relative")
+    return getattr(state, "is_relative", False) is True

@@ -117,7 +117,7 @@ def check_value(value: Any, hint: Any, name: str) -> Any:
         checked = [option for option in others if _is_checkable_type(option)]
         if len(checked) == 1 and (len(others) == 1 or checked != [str]):
             return check_value(value, checked[0], name)
-        if isinstance(value, bool) and str in others and {*others} <= {str, int, float}:
+        if isinstance(value, bool) and {*others} == {str, int}:
             return check_value(value, str, name)
         return value
     if not (isinstance(hint, type) and hint in _TYPE_NAMES):

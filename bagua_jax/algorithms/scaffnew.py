@@ -64,7 +64,7 @@ def scaffnew(
 
     Communication:
         Every H steps, with probability p, one all-reduce of the parameters for each
-        bucket. Counts of bytes are expected values.
+        bucket. ``wire.count`` gives expected bytes, and an experiment the drawn ones.
 
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` sets it to 0, which is

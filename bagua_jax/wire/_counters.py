@@ -1,7 +1,8 @@
 """Run only the counters of a traced step, to see which branches each step takes.
 
 A counter is any small part of the state that depends neither on the model and its
-gradients, nor on the worker, nor on random numbers. All other values are ``None`` here.
+gradients, nor on the worker. If coins are asked for, PRNG keys and their draws are
+counters too. All other values are ``None`` here.
 """
 
 import collections
@@ -26,6 +27,7 @@ from bagua_jax.wire._links import stated_shares
 
 UNDECIDED = -1
 _MAX_ELEMENTS = 1024  # of a counter
+_SAME_ANYWHERE = "key<fry>"  # the draws of other keys depend on vmap and on the device
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,31 +43,34 @@ _Values = list[_Value | None]
 @jax.disable_jit(False)
 @jax.debug_nans(False)
 @jax.debug_infs(False)
-def choices(jaxpr: Any, wanted: Collection[int], steps: int) -> dict[int, np.ndarray]:
+def choices(
+    jaxpr: Any, wanted: Collection[int], steps: int, *, coins: bool = False
+) -> dict[int, np.ndarray]:
     """Find the branches that the first steps take.
 
     Args:
         jaxpr: a traced ``_flow.noted_step``.
         wanted: the ids of equations of ``branches.switch`` and ``update_if``.
         steps: the number of steps.
+        coins: whether to draw the random numbers of the trace's seed.
 
     Returns:
         For each equation that counters decide, [steps, its calls] indices of branches;
-        1 is an update. They are ``UNDECIDED`` in steps that leave it to a coin or data.
+        1 is an update. They are ``UNDECIDED`` in steps that depend on other values.
     """
 
     def step(counters, _):
-        taken = _Step(jaxpr, counters)
+        taken = _Step(jaxpr, counters, coins)
         found = {k: taken.choices[place] for k, place in enumerate(wanted)}
         found = {k: jnp.stack(x) for k, x in found.items() if x and _are_known(x)}
-        return {k: taken.new[k].astype(x.dtype) for k, x in counters.items()}, found
+        return {k: _typed_like(taken.new[k], x) for k, x in counters.items()}, found
 
     def timetable():
-        taken = _Step(jaxpr, None)
+        taken = _Step(jaxpr, None, coins)
         counters = taken.old
         while counters.keys() - taken.new.keys():
             counters = {k: x for k, x in counters.items() if k in taken.new}
-            taken = _Step(jaxpr, counters)
+            taken = _Step(jaxpr, counters, coins)
         return lax.scan(step, counters, length=steps)[1]
 
     lowered = jax.jit(timetable).lower()
@@ -82,7 +87,10 @@ class _Step:
         choices: by the id of an equation, the index of its branch in each call.
     """
 
-    def __init__(self, jaxpr: Any, counters: Mapping[str, jax.Array] | None):
+    def __init__(
+        self, jaxpr: Any, counters: Mapping[str, jax.Array] | None, coins: bool
+    ):
+        self._coins = coins
         self._counters = counters
         self._axis_sizes: dict[str, int] = {}
         self.old: dict[str, jax.Array] = {}
@@ -92,7 +100,7 @@ class _Step:
         self._run(body, [None] * len(body.jaxpr.invars))
 
     def _run(self, body: forms.Body, inputs: _Values) -> _Values:
-        consts = [*map(_constant, body.consts)]
+        consts = [_constant(x, self._coins) for x in body.consts]
         return jaxprs.evaluate(body.jaxpr, consts, inputs, self._equation, _Value)
 
     def _equation(self, eqn: Any, inputs: _Values) -> _Values:
@@ -114,7 +122,9 @@ class _Step:
                 (is_due,) = self._run(form.test, form.inputs_of(form.test, inputs))
                 updated = self._run(form.body, form.inputs_of(form.body, inputs))
                 return self._choose(eqn, is_due, [form.split(inputs)[2], updated])
-            case forms.Scan() | forms.While() if _is_plain_loop(eqn, inputs):
+            case forms.Scan() | forms.While() if _is_plain_loop(
+                eqn, inputs, self._coins
+            ):
                 return _computed(
                     lambda *xs: jaxprs.rebuild(form, self._on_arrays, xs), inputs
                 )
@@ -172,7 +182,7 @@ class _Step:
         ):
             n = math.prod(self._axis_sizes[axis] for axis in forms.axes_of(eqn))
             return _computed(lambda *xs: [n * x for x in xs], inputs)
-        if not _is_plain(eqn):
+        if not _is_plain(eqn, self._coins):
             return [None] * len(eqn.outvars)
         # Shardings name the mesh of the trace, and the counters run without one.
         params = {k: None if "sharding" in k else x for k, x in eqn.params.items()}
@@ -190,25 +200,32 @@ def _computed(function: Any, inputs: _Values) -> _Values:
     return [_Value(x, reads_counter, is_valid) for x in outputs]
 
 
-def _constant(x: Any) -> _Value | None:
+def _typed_like(new: jax.Array, old: jax.Array) -> jax.Array:
+    return new if new.dtype == old.dtype else new.astype(old.dtype)
+
+
+def _constant(x: Any, coins: bool) -> _Value | None:
+    if coins and _is_key(jax.typeof(x)):
+        return _Value(x)
     return _Value(np.asarray(x)) if _is_numeric(jax.typeof(x)) else None
 
 
-def _is_plain(eqn: Any) -> bool:
+def _is_plain(eqn: Any, coins: bool) -> bool:
     """Return whether an operation gives the same numbers wherever it runs."""
     name = eqn.primitive.name
     if forms.axes_of(eqn):
         return name in kinds.RETYPINGS
-    if forms.has_effects(eqn) or forms.is_generator(eqn):
+    is_repeatable = coins and forms.is_draw(eqn)
+    if forms.has_effects(eqn) or (forms.is_generator(eqn) and not is_repeatable):
         return False
     if name in ("platform_index", "device_put", "reshard", "sharding_constraint"):
         return False
-    return all(_is_numeric(v.aval) for v in eqn.outvars)
+    return all(_is_numeric(v.aval) or (coins and _is_key(v.aval)) for v in eqn.outvars)
 
 
-def _is_plain_loop(eqn: Any, inputs: _Values) -> bool:
+def _is_plain_loop(eqn: Any, inputs: _Values, coins: bool) -> bool:
     return all(inputs) and all(
-        _is_plain(inner)
+        _is_plain(inner, coins)
         and isinstance(forms.nested(inner), forms.Known | None)
         and not (stated_shares(inner) or _flow.notes_of(inner))
         for inner in forms.equations_in(eqn)
@@ -217,6 +234,10 @@ def _is_plain_loop(eqn: Any, inputs: _Values) -> bool:
 
 def _is_numeric(aval: Any) -> bool:
     return isinstance(aval, ShapedArray) and isinstance(aval.dtype, np.dtype)
+
+
+def _is_key(aval: Any) -> bool:
+    return isinstance(aval, ShapedArray) and aval.dtype.name == _SAME_ANYWHERE
 
 
 def _is_flag(variable: Any) -> bool:

@@ -26,8 +26,11 @@ from bagua_jax._internal.workarounds import fusion
 _OWN = frozenset({("own", 0)})  # the mark of values that differ between workers
 
 
-def noted_step(tx: Any, params: Any, axis_name: AxisName) -> None:
-    """Take one step with stand-ins for the gradients, and with notes for the counts."""
+def noted_step(tx: Any, params: Any, axis_name: AxisName, **further: Any) -> None:
+    """Take one step with stand-ins for the gradients, and with notes for the counts.
+
+    ``further`` are keywords of its update.
+    """
 
     def gradient(kind):
         def stand_in(x):
@@ -46,7 +49,7 @@ def noted_step(tx: Any, params: Any, axis_name: AxisName) -> None:
 
     old = {"model": params, "state": accepting(tx).init(params)}
     old = jax.tree.map_with_path(functools.partial(carried, "old"), old)
-    x, extra = old["model"], extra_args(gradient("batch"), gradient("full"))
+    x, extra = old["model"], extra_args(gradient("batch"), gradient("full")) | further
     # Ordered buckets would seem to need each other.
     with fusion.unordered_buckets(), starts_from_init(True), _guard.off():
         updates, state = tx.update(gradient("batch")(x), old["state"], x, **extra)

@@ -114,6 +114,8 @@ def of_step(
     steps: int,
     warmup_steps: int,
     equations: Mapping[int, Any] | None = None,
+    *,
+    coins: bool = False,
 ) -> Timetable:
     """Follow a traced ``_flow.noted_step`` over the steps of a run.
 
@@ -123,13 +125,15 @@ def of_step(
         steps: the steps of the run, with those of its ancestors.
         warmup_steps: as the algorithm states them; counters overrule that.
         equations: those whose branches tell kinds apart; by default :func:`forks`.
+        coins: whether to toss coins as a run with the trace's seed does. Otherwise
+            their branches keep the stated shares.
     """
     costs = [x for x in _costs(forms.Body.of(jaxpr), axes, ()) if x.route]
     equations = equations or forks(jaxpr, axes)
     if all(stated_shares(x) == stated_shares(x, True) for x in equations.values()):
         warmup_steps = 0  # the argument means something else
     length = max(_MIN_STEPS, 2 ** (2 * steps).bit_length())
-    chosen = _counters.choices(jaxpr, equations, length)
+    chosen = _counters.choices(jaxpr, equations, length, coins=coins)
     chosen = {k: x for k, x in chosen.items() if _keeps_its_odds(x)}
 
     def taken(step: int) -> Taken:
@@ -146,6 +150,8 @@ def of_step(
     chances = np.array([[x.chance(kind) for x in costs] for kind in kinds])
     kept, merged = _distinct_rows(chances)  # a branch may choose, and not be reached
     kinds, order = [kinds[k] for k in kept], merged[order]
+    if coins:  # a short run of them may repeat by chance
+        return Timetable(kinds, order, warmup_steps, None, costs)
     excess = np.unique(chances[kept] - [x.chance(Taken()) for x in costs], axis=1)
     first_change = int(np.argmax(order != order[0]))
     for start in warmup_steps, first_change * (first_change < steps):

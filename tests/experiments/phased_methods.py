@@ -6,7 +6,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, primitives
-from bagua_jax.algorithms import weights
+from bagua_jax.algorithms import gradients, weights
 from bagua_jax.entries import Sampling, algorithm
 
 
@@ -56,6 +56,21 @@ def late_coin(*, axis_name):
         return (t < 60) | coin, t + 1
 
     return _averaging(rule, jnp.int32(0), axis_name, (0.75, 0.25))
+
+
+@algorithm("gradient", sampling=Sampling())
+def shared_coin(*, axis_name):
+    """Average the gradients after a coin of the run's seed, and record that."""
+
+    def step(g, last, x, plan, client):
+        is_due = jax.random.bernoulli(client.shared_key, 0.25)
+        client.record(fired=1.0 * is_due)
+        mean = branches.update_if(
+            is_due, lambda _: client.mean(g), last, shares=(0.75, 0.25)
+        )
+        return mean, mean
+
+    return gradients.transform("own", optax.tree.zeros_like, step, axis_name)
 
 
 @algorithm("weight", "local steps")

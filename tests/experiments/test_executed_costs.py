@@ -121,7 +121,9 @@ def test_the_reported_rounds_are_the_steps_that_communicate(case, monkeypatch):
     is_busy = executed(run, monkeypatch)
     if case in MEANS_OF_COINS:
         assert total == pytest.approx(MEANS_OF_COINS[case])
-        assert abs(total - is_busy.sum()) < 3 * np.sqrt(rounds @ (1 - rounds))
+        tossed = links.timetable(parts, coins=True)
+        drawn = [tossed.kinds[k].work[2] for k in tossed.table.order[:STEPS]]
+        np.testing.assert_array_equal(drawn, is_busy)
     else:
         np.testing.assert_allclose(rounds >= 1 if case in CHAINED else rounds, is_busy)
 

@@ -140,11 +140,17 @@ def test_a_skipped_step_has_sent_its_messages(train):
 def test_only_costs_that_rest_on_shares_are_expected(lab):
     marina = {"name": "marina", "compressor": "randk(0.5)", "probability": 0.5}
     periodic = {"name": "local_sgd", "local_steps": 2, "warmup_steps": 2}
-    status, _, err = lab.run(algorithms=[marina, periodic], optimizer="sgd(0.01)")
+    clock = {
+        "step_seconds": 0.1,
+        "link": "1mbit",
+    }  # it is set before any coin is tossed
+    status, _, err = lab.run(
+        algorithms=[marina, periodic], optimizer="sgd(0.01)", **clock
+    )
     assert status == 0, err
     runs = experiments.load(lab.root / "runs")
     (note,) = origins.notes(runs, ["uplink", "rounds", "predicted"])
-    assert note.startswith(f"uplink, time of marina: {EXPECTED}")
+    assert note.startswith(f"time of marina: {EXPECTED}")
 
 
 def test_records_replace_the_shares_of_a_branch(train):

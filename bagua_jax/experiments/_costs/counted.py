@@ -17,9 +17,11 @@ from bagua_jax.experiments._costs import (
     recorded,
     samples,
     server,
+    timetable,
 )
 from bagua_jax.experiments._setup import building, catalog, round_length
 from bagua_jax.experiments._setup import server as _server
+from bagua_jax.experiments._setup.data import split_seed
 from bagua_jax.experiments._setup.data.feed import Feed
 from bagua_jax.experiments._step.counting import host_text, wire_facts
 from bagua_jax.experiments._step.federated.roles import Roles, find
@@ -37,13 +39,12 @@ class Costs:
         self.run = parts.run
         self.task = parts.task
 
-    def work(self, counts: Sequence[int] | None = None) -> tuple[float | None, ...]:
+    def work(self) -> tuple[float | None, ...]:
         """Count a worker's batch gradients, full gradients and rounds in a mean step.
 
-        ``counts`` are the algorithm's counters in the steps of the mean; by default all
-        steps. An unknown number is ``None``, with a warning.
+        Coins count by their shares. An unknown number is ``None``, with a warning.
         """
-        return links.work_facts(self._parts.of_cohort, counts)
+        return links.work_facts(self._parts.of_cohort)
 
     def trace(self, *, may_share: bool = True) -> links.Trace:
         """Return the traced step of the algorithm.
@@ -96,20 +97,24 @@ class Costs:
         """
         steps = lines[-1]["step"]
         of_method = recorded.links_in(lines)
+        # A resumed state has the keys of its ancestor's seed.
+        is_resumed = bool(source.run.resume_from)
+        coins = not is_resumed or split_seed.seed_of(source.run) == source.run.seed
 
         def count() -> tuple[dict[str, Any], tuple[float | None, ...]]:
             program = text or grid.once("text", self.program)
-            facts = self._of_algorithm(source.run, program, of_method, counts)
-            return facts, self.work(counts[:steps])
+            facts = self._of_algorithm(source.run, program, of_method, counts, coins)
+            return facts, links.work_facts(self._parts.of_cohort, counts[:steps], coins)
 
         if text or grid.has_several_runs:  # they share their traces anyway
             facts, work = count()
         else:
-            arguments = source.run.steps, steps, counts, [*of_method]
+            arguments = source.run.steps, steps, counts, [*of_method], coins
             facts, work = disk_cache.once(self._parts, arguments, count)
         batches, wholes, share = work
         traffic = self._with_server(source.run, facts, of_method, roles, grid)
-        epochs, by_step = self._work(source, steps, batches, wholes)
+        gradients = timetable.gradients(traffic)
+        epochs, by_step = self._work(source, steps, batches, wholes, gradients)
         lengths = {
             "steps": steps,
             "epochs": epochs,
@@ -133,6 +138,7 @@ class Costs:
         text: str | None,
         of_method: Collection[str],
         counts: Sequence[int],
+        coins: bool,
     ) -> dict[str, Any]:
         """Count the algorithm's own messages; ``run`` is without its ancestors."""
         cohort = self._parts.of_cohort
@@ -141,7 +147,7 @@ class Costs:
             earlier = self.run.steps - run.steps
             sent["warmup_steps"] = max(0, sent["warmup_steps"] - earlier)
         stated = links.link_facts(cohort, of_method) | {"wire": sent}
-        return executed.with_timetable(stated, text, cohort, counts)
+        return executed.with_timetable(stated, text, cohort, counts, coins)
 
     def _with_server(
         self,
@@ -162,9 +168,18 @@ class Costs:
         return {"wire": sent and server.of_population(run, sent)} | facts
 
     def _work(
-        self, source: Source, steps: int, batches: float | None, wholes: float | None
+        self,
+        source: Source,
+        steps: int,
+        batches: float | None,
+        wholes: float | None,
+        gradients: np.ndarray | None,
     ) -> tuple[float | None, np.ndarray | None]:
-        """Return the epochs, and the samples of each step."""
+        """Return the epochs, and the samples of each step.
+
+        ``batches`` and ``wholes`` are the gradients of a mean step; ``gradients`` has
+        both for each step, if steps differ.
+        """
         run = source.run
         data = source.feed
         if batches is None or wholes is None:
@@ -172,7 +187,9 @@ class Costs:
         if not run._is_by_rounds:
             epochs = batches * data.epochs(steps)
             epochs += wholes * steps * run.taking / run.workers
-            return epochs, samples.of_steps(source, steps, batches, wholes)
+            if gradients is None:
+                gradients = np.tile([batches, wholes], (steps, 1))
+            return epochs, samples.of_steps(source, gradients[:steps])
         passes = np.full(run.workers, float(run.local_epochs or 1))
         if (batches, wholes) != (1, 0):
             passes = self._passes(data)

@@ -15,6 +15,7 @@ def with_timetable(
     text: str | None,
     parts: RunParts,
     counts: Sequence[int],
+    coins: bool = False,
 ) -> dict[str, Any]:
     """Add the costs of each step, and correct the means that do not fit them.
 
@@ -23,11 +24,15 @@ def with_timetable(
         text: the program of the latter.
         parts: of the run.
         counts: for each step, the number of updates before it.
+        coins: whether to count what the run's coins have drawn.
     """
     facts = dict(stated)
-    if expected := links.expected(parts, counts):
+    if expected := links.expected(parts, counts, coins):
         facts[origins.KEY] = dict.fromkeys(expected, origins.EXPECTED)
-    found = links.timetable(parts)
+    if parts.run.link and "uplink" in links.expected(parts, counts):
+        timed = {origins.SIMULATED: origins.EXPECTED}  # before any coin was tossed
+        facts[origins.KEY] = facts.get(origins.KEY, {}) | timed
+    found = links.timetable(parts, coins)
     if found is None:
         return facts
     order = found.table.order[counts]
@@ -44,6 +49,9 @@ def with_timetable(
     }
     if None not in (rounds := [kind.work[2] for kind in found.kinds]):
         table["rounds"] = rounds
+    gradients = [kind.work[:2] for kind in found.kinds]
+    if not period and len({*gradients}) > 1 and all(None not in x for x in gradients):
+        table["gradients"] = [[*x] for x in gradients]
     for link in "uplink", "downlink":
         sizes = [getattr(kind.links, link) for kind in found.kinds]
         if None in (facts.get(f"{link}_bytes_per_worker"), *sizes):

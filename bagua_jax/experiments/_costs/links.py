@@ -14,6 +14,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, worker_local
 from bagua_jax._internal import warning
+from bagua_jax._internal.local_steps import Briefing
 from bagua_jax.experiments._config import Run, names
 from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._setup import building, catalog
@@ -96,12 +97,13 @@ def link_facts(parts: RunParts, recorded: Collection[str] = ()) -> dict[str, Any
     return facts
 
 
-def expected(parts: RunParts, counts: Sequence[int]) -> list[str]:
+def expected(parts: RunParts, counts: Sequence[int], coins: bool = False) -> list[str]:
     """Name the costs that depend on stated shares, because coins or data choose.
 
-    ``counts`` are the algorithm's counters in the run's steps.
+    ``counts`` are the algorithm's counters in the run's steps; ``coins`` is as in
+    :func:`timetable`.
     """
-    if found := timetable(parts):
+    if found := timetable(parts, coins):
         kinds = np.unique(found.table.order[counts])
         return sorted({cost for kind in kinds for cost in found.expected[kind]})
     trace = shared_trace(parts)
@@ -127,13 +129,12 @@ def in_words(parts: Parts | None) -> str:
 
 
 def work_facts(
-    parts: RunParts, steps: Sequence[int] | None = None
+    parts: RunParts, steps: Sequence[int] | None = None, coins: bool = False
 ) -> tuple[float | None, ...]:
     """Count a worker's batch gradients, full gradients and rounds in a mean step.
 
-    Coins are weighted by their shares, as for bytes. A gradient whose result is not
-    used does not count. ``steps`` are the counts of the steps in the mean, by default
-    all.
+    A gradient whose result is not used does not count. ``steps`` are the counts of the
+    steps in the mean, by default all; ``coins`` is as in :func:`timetable`.
 
     Warns:
         UserWarning: if a value is unknown. It is then ``None``.
@@ -148,7 +149,7 @@ def work_facts(
         None if a is None or b is None else a + share * (b - a)
         for a, b in zip(later.work, first.work, strict=True)
     )
-    if not (found := timetable(parts)):
+    if not (found := timetable(parts, coins)):
         return stated
     work = np.array([kind.work for kind in found.kinds], float)
     means = work[found.table.order[steps]].mean(0).tolist()
@@ -158,8 +159,11 @@ def work_facts(
     return executed
 
 
-def timetable(parts: RunParts) -> Counted | None:
+def timetable(parts: RunParts, coins: bool = False) -> Counted | None:
     """Find what each step of a run costs; ``None`` if all cost what is stated.
+
+    With ``coins``, those are tossed as in the run, whose seed decides them. Otherwise
+    they are weighted by their shares, which suits a prediction for any seed.
 
     Warns:
         UserWarning: if the algorithm's counters cannot run alone.
@@ -175,6 +179,14 @@ def timetable(parts: RunParts) -> Counted | None:
     if key not in known:
         trace = Trace(parts) if differs else trace
         known[key] = trace.timetable(run)
+    stated = known[key]
+    if not (coins and stated and any(stated.expected)):
+        return stated
+    key = *key, run.seed, run.algorithm.arguments.get("seed")
+    if key not in known:
+        trace = Trace(parts, briefing=Briefing(population=run.workers, seed=run.seed))
+        tossed = trace.timetable(run, coins=True)
+        known[key] = tossed if tossed and not any(tossed.expected) else stated
     return known[key]
 
 
@@ -212,9 +224,9 @@ def _shapes(params: Any) -> Any:
 
 
 class Trace:
-    """The traced step of a run's algorithm."""
+    """The traced step of a run's algorithm; ``further`` are keywords of its update."""
 
-    def __init__(self, parts: RunParts):
+    def __init__(self, parts: RunParts, **further: Any):
         run = parts.run
         params = parts.shapes
         workers = Workers.abstract(run.shape)
@@ -222,7 +234,8 @@ class Trace:
         own_params = catalog.entry(run.algorithm.name).own_params
 
         def step(x):
-            _flow.noted_step(tx, worker_local(x, axis) if own_params else x, axis)
+            x = worker_local(x, axis) if own_params else x
+            _flow.noted_step(tx, x, axis, **further)
             return ()
 
         mapped = jax.shard_map(step, mesh=workers.mesh, in_specs=P(), out_specs=())
@@ -267,11 +280,11 @@ class Trace:
             if not np.allclose(*np.array(pair, float), rtol=1e-9, equal_nan=True)
         ]
 
-    def timetable(self, run: Run) -> Counted | None:
+    def timetable(self, run: Run, coins: bool = False) -> Counted | None:
         """Find what each step of a run costs; see :func:`timetable`."""
         try:
             table = _timetable.of_step(
-                self.jaxpr, self.axes, run.steps, _stated_warmup(run)
+                self.jaxpr, self.axes, run.steps, _stated_warmup(run), coins=coins
             )
         except Exception as error:  # a finished run must get its summary
             warning.warn(

@@ -3,7 +3,8 @@
 A summary has these keys only if it has such costs:
 
 - ``cost_origins``: "recorded" or "expected", by the name of a cost: ``uplink``,
-  ``downlink``, ``bytes`` (between devices), ``rounds`` or ``epochs``.
+  ``downlink``, ``bytes`` (between devices), ``rounds``, ``epochs`` or ``simulated``,
+  the time of a clock.
 - ``recorded_links``: by the name of a link, the bytes of each step as :func:`packed`
   writes them. Only their proportions are used; ``LINK_bytes_per_worker`` is the mean.
 - ``clock_links``: the same, for a downlink that also serves the unused jobs of a clock.
@@ -19,6 +20,7 @@ import numpy as np
 KEY = "cost_origins"
 STEPS = "recorded_links"
 OF_CLOCK = "clock_links"
+SIMULATED = "simulated"
 
 RECORDED = "recorded"  # by the method, with ``client.record``
 EXPECTED = "expected"  # from the stated shares of branches

@@ -17,21 +17,20 @@ def of_clients(data: Feed) -> np.ndarray:
     return data.sizes * (data.tokens or 1)
 
 
-def of_steps(source: Source, steps: int, batches: float, wholes: float) -> np.ndarray:
+def of_steps(source: Source, gradients: np.ndarray) -> np.ndarray:
     """Return the samples of each step, [steps].
 
     Args:
         source: the run's batches and cohorts.
-        steps: how many it has taken.
-        batches: a worker's gradients on its batch in a mean step.
-        wholes: those on all of its samples.
+        gradients: [steps, 2] a worker's gradients on its batch, and on all of its
+            samples.
     """
     run = source.run
     data = source.feed
     owned = of_clients(data)
     ends = run._timeline.ends if run._timeline else None
 
-    def in_step(step: int) -> float:
+    def in_step(step: int) -> tuple[float, float]:
         who = source.cohort(step)[0] if run.is_sampled else np.arange(run.workers)
         if ends is not None:  # the others are in the middle of a batch
             who = who[ends[step]]
@@ -42,14 +41,14 @@ def of_steps(source: Source, steps: int, batches: float, wholes: float) -> np.nd
             batch = data.tokens[data.indices(step, who)].sum() if len(who) else 0
         else:
             batch = len(who) * data.batch_size * (data.tokens or 1)
-        return batches * batch + wholes * whole
+        return batch, whole
 
-    reads_all = wholes or data.draw is None
+    reads_all = gradients[:, 1].any() or data.draw is None
     has_other_clients = run.is_sampled and reads_all and np.ptp(owned)
     has_other_lengths = data.draw and isinstance(data.tokens, np.ndarray)
-    if has_other_clients or has_other_lengths or ends is not None:
-        return np.array([*map(in_step, range(steps))], float)
-    return np.full(steps, in_step(0), float)
+    differ = has_other_clients or has_other_lengths or ends is not None
+    sizes = np.array([*map(in_step, range(len(gradients) if differ else 1))], float)
+    return (gradients * sizes.reshape(-1, 2)).sum(1)
 
 
 def stored(data: Feed, by_step: np.ndarray | None) -> dict[str, Any]:

@@ -7,6 +7,8 @@ A run has one if its steps differ in their costs. Its keys are:
   it is 1 if they do not repeat.
 - ``rounds``, ``bytes``, ``uplink_bytes``, ``downlink_bytes``: a worker's costs in a
   step of each kind, if they are known.
+- ``gradients``: those on a batch and on all samples in a step of each kind, if kinds
+  differ in them and do not repeat.
 - ``collectives``: for each kind, pairs of a place in the summary's list of collectives
   and how often that one runs.
 """
@@ -58,6 +60,12 @@ def totals_in(summary: Mapping[str, Any], costs: Sequence[float]) -> np.ndarray 
 def by_kind(summary: Mapping[str, Any], cost: str) -> list[float]:
     """Return a stored cost of each kind of step; empty if the summary has none."""
     return summary.get(KEY, {}).get(cost, [])
+
+
+def gradients(summary: Mapping[str, Any]) -> np.ndarray | None:
+    """Return the gradients of each step, [steps, 2], if the summary has them."""
+    of_kinds = summary.get(KEY, {}).get("gradients")
+    return np.array(of_kinds)[order_of(summary[KEY])] if of_kinds else None
 
 
 def records(summary: Mapping[str, Any]) -> list[list[dict[str, Any]]]:

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from bagua_jax._internal.old_versions.runs import documents
 from bagua_jax.experiments._config.timeline import SECONDS
 from bagua_jax.experiments._config.waiting import NEVER
 from bagua_jax.experiments._costs import (
@@ -36,6 +37,7 @@ COUNTED = ("epochs", "bytes", "rounds", *LINKS, "samples")
 
 RECORDED = origins.RECORDED
 EXPECTED = origins.EXPECTED
+SIMULATED = origins.SIMULATED
 
 _NO_PEERS = (
     "one client at a time talks to its server, and has no peers. Its traffic is "
@@ -102,8 +104,9 @@ def of(run: Stored, cost: str) -> Total | None:
     if summary.get(cost) is None:
         return None
     exact = None
-    if cost == "samples" and SAMPLE_STEPS in summary:
-        exact = np.r_[0, origins.unpacked(summary[SAMPLE_STEPS]).cumsum()]
+    if SAMPLE_STEPS in summary:  # epochs grow with the samples
+        samples = np.r_[0, origins.unpacked(summary[SAMPLE_STEPS]).cumsum()]
+        exact = samples if cost == "samples" else samples * summary[cost] / samples[-1]
     return Total(summary[cost] / max(1, summary["steps"]), exact=exact)
 
 
@@ -254,11 +257,31 @@ def records_links(run: Stored) -> bool:
 
 def origin(run: Stored, cost: str) -> str:
     """Return :data:`RECORDED` or :data:`EXPECTED`; empty for a counted cost."""
-    stored = run.summary.get(origins.KEY, {})
+    unmarked = documents.expected_costs(run.summary, run.settings)
+    stored = run.summary.get(origins.KEY) or dict.fromkeys(unmarked, EXPECTED)
     if cost == "rounds" and not communication_rounds.are_steps(run):
         if communication_rounds.of_recorded(run.summary) is not None:
             return RECORDED
     return stored.get("epochs" if cost == "samples" else cost, "")
+
+
+def luck(run: Stored, cost: str, steps: np.ndarray) -> np.ndarray:
+    """Return the share by which a cost up to some steps, [k], may miss the true one.
+
+    It is 0 unless the cost is :data:`EXPECTED`. If the rarest branch has the share p,
+    the relative variance of a step's cost is at most (1 - p) / p. The result is three
+    standard deviations of the sum.
+    """
+    is_expected = any(origin(run, part) == EXPECTED for part in cost.split("+"))
+    total = of(run, cost) if is_expected else None
+    if total is None:
+        return np.zeros(len(steps))
+    collectives = (run.summary["wire"] or {}).get("collectives", ())
+    shares = [x["weight"] for x in collectives] + [per_step(run, "rounds") or 1]
+    rarest = min(1, *filter(None, shares))
+    tosses = np.maximum(0, steps - total.warmup_steps)
+    margins = 3 * total.steady * np.sqrt(tosses * (1 - rarest) / rarest)
+    return margins / np.maximum(total(steps), np.finfo(float).tiny)
 
 
 def why_unknown(run: Stored, cost: str) -> str:

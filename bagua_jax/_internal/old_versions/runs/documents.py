@@ -83,6 +83,17 @@ def even_period(summary: Mapping[str, Any], local_steps: int | None) -> int:
     return max(stated, round((summary["steps"] - sent["warmup_steps"]) / rounds))
 
 
+def expected_costs(
+    summary: Mapping[str, Any], settings: Mapping[str, Any]
+) -> tuple[str, ...]:
+    """Name the costs that a coin decides; summaries before 0.13 do not mark them."""
+    if "samples" in summary or settings.get("algorithm.probability") in (None, 1):
+        return ()
+    traffic = "bytes", "uplink", "downlink"
+    of_methods = {"scaffnew": (*traffic, "rounds"), "marina": (*traffic, "epochs")}
+    return of_methods.get(settings["algorithm.name"], ())
+
+
 def rounds_per_step(
     summary: Mapping[str, Any], settings: Mapping[str, Any]
 ) -> float | None:

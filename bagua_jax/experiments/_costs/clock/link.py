@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from bagua_jax.experiments._config import ConfigError, Run
+from bagua_jax.experiments._config import ConfigError, Run, paths
 from bagua_jax.experiments._setup.networks import network_of
 from bagua_jax.network import GBIT, Link, Network, _messages, _rates
 from bagua_jax.network.presets import _is_preset
@@ -65,7 +65,7 @@ class Links:
 
 
 def _link_of(run: Run) -> Link | None:
-    is_file = Path(run.link).is_file() and not _is_preset(run.link)
+    is_file = Path(paths.expand(run.link)).is_file() and not _is_preset(run.link)
     if not run.link or (run.workers == 1 and is_file):
         return None
     found = _from_file(run) if is_file else _named(run, min(run.workers, 8))

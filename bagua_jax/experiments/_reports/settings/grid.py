@@ -83,12 +83,10 @@ class Grid:
         for name, run in self._runs.items():
             numbers = (run.summary.get("formulas") or {}) | numbers
             rows[name] = {k: numbers.get(x, x) for k, x in self._written[name].items()}
-            if (sent := totals.per_step(run, "bytes")) is not None:
-                rows[name]["bytes_per_step"] = sent
-            # What a method records may differ by seed.
-            links = [totals.per_step(x, "uplink") for x in self._groups[name]]
-            if bits := [link for link in links if link is not None]:
-                rows[name]["uplink_per_step"] = statistics.mean(bits)
+            for cost in "bytes", "uplink":  # coins and records differ by seed
+                sizes = [totals.per_step(x, cost) for x in self._groups[name]]
+                if known := [size for size in sizes if size is not None]:
+                    rows[name][f"{cost}_per_step"] = statistics.mean(known)
         return rows
 
     @functools.cached_property

@@ -64,6 +64,8 @@ def _origin(run: Finished, cost: str) -> _Origin | None:
     if cost in _TIMES:
         if run.run and run.run.step_seconds is not None and not run.run.link:
             return None  # on this clock, messages take no time
+        if totals.origin(run, totals.SIMULATED):
+            return _EXPECTED
         cost = "bytes"
     origin = totals.origin(run, cost)
     if origin == totals.EXPECTED:

@@ -75,6 +75,6 @@ def other_than_asked(runs: Iterable[Finished], asked: int | None = None) -> list
                 lines[line] = None
     why = (
         "`rounds` sets only the steps. Each step of a warm-up is a round too, and some "
-        "methods have two in a step, or skip some."
+        "methods have two in a step, skip some, or toss a coin."
     )
     return [f"{'; '.join(lines)}. {why}"] if lines else []

@@ -25,6 +25,8 @@ _HEADERS = {
     "traffic": "bytes",
     "seeds that reach": "reached",
 }
+_FURTHER = {"standard": "_error", "lower": "_low", "upper": "_high"}
+_WITH_ERRORS = "final", "gain", "row_gain", *numbers.COSTS
 _WORDS = {field: field.replace("_", " ") for field in numbers.FIELDS}
 _WORDS |= {"learning_rate": "rate", "batch_size": "batch(?: size)?"}
 _NUMBER = re.compile(r"(\d[\d,]*\.?\d*)(e[-+]?\d+)?(?: ([kMG]?)(B|bit))?")
@@ -32,12 +34,27 @@ _NUMBER = re.compile(r"(\d[\d,]*\.?\d*)(e[-+]?\d+)?(?: ([kMG]?)(B|bit))?")
 
 def _numbers(text):
     """Yield each number of a text, and half of its last digit."""
+    text = re.sub(r"([\d.,]+)( to [\d.,]+)( [kMG]?(B|bit))", r"\1\3\2\3", text)
     for digits, power, prefix, unit in _NUMBER.findall(text):
         scale = float("1" + power) * 1000 ** " kMG".index(prefix or " ")
         scale /= 100 if "%" in text else 1
         value = float(digits.replace(",", "")) * scale
         digit = scale / 10 ** len(digits.partition(".")[2])
         yield value, max(0.51 * digit, value * (5e-3 if unit or "x" in text else 1e-6))
+
+
+def has_two_digits(text):
+    """Return whether the error in a text has two digits, and its number no more.
+
+    >>> [has_two_digits(x) for x in ("12,350 ± 120", "12,346 ± 120", "86.4 ± 2.01")]
+    [True, False, False]
+    """
+    *values, (error, _) = _numbers(text)
+    last = 10 ** (np.floor(np.log10(error) + 1e-9) - 1)
+    written = _NUMBER.findall(text)[-1][0].replace(",", "")
+    is_short = len(written.replace(".", "").lstrip("0")) < 2
+    steps = np.array([error, *(x for x, _ in values)]) / last
+    return not is_short and np.allclose(steps, steps.round(), 0, 1e-4)
 
 
 def _at_point(legend, k):
@@ -103,9 +120,12 @@ class Reader:
         listed = {id(row) for x in table.run for row in self._pick(x, self._rows)}
         assert listed >= {id(row) for row in self._rows if np.isfinite(row["order"])}
         for header in table.select_dtypes("number"):
-            plain = re.sub(r"^standard \w+ of ", "", header)
+            word, plain = re.fullmatch(r"(?s)(?:(\w+) \w+ of )?(.*)", header).groups()
+            if word not in _FURTHER:
+                word, plain = None, header
             if column := self._column(plain):
-                column += "" if plain == header else "_error"
+                if word != "upper" or "gain" in column:  # a cost is its upper bound
+                    column += _FURTHER.get(word, "")
                 for words, got in zip(table.run, table[header], strict=True):
                     self._check("csv", words, column, got)
 
@@ -115,6 +135,8 @@ class Reader:
         for words, rows in table.groupby("setting"):
             first = rows.iloc[0]
             self._check("frame", words, "final", first["final"])
+            for end in ("cost_low", "cost_high") * ("cost_low" in first):
+                self._check("frame", words, end, first[end])
             if axis not in numbers.COSTS:
                 self._check("frame", words, "value", first["mean"])
                 self._check("frame", words, "value_error", first["error"])
@@ -125,6 +147,7 @@ class Reader:
         lines = re.sub(r"[\\*]", "", text).splitlines()
         table = [x[2:-2].split(" | ") for x in lines if x[:1] == "|" and "---" not in x]
         self._cells("md", table)
+        self._marks(text.replace("\\", ""))
         for name, *cells in table[1:]:  # the terminal often omits the errors
             lines = [x for x in terminal.splitlines() if x.startswith(name.strip())]
             printed = [
@@ -133,7 +156,36 @@ class Reader:
             for header, cell in zip(table[0][1:], cells, strict=True):
                 if table[0][0] != "run" or self._column(header):
                     for a, slack in [*_numbers(cell)][:1]:
+                        if " to " in cell:  # rounded outward, to the digits of its ±
+                            amount = cell.partition(" (")[0].partition("±")[2]
+                            errors = (x / 10 for x, _ in _numbers(amount))
+                            slack = max([2 * slack, *errors])
                         assert any(abs(a - b) <= slack + x for b, x in printed), cell
+
+    def _marks(self, text):
+        """Check that no star and no bold cost has a rival whose range overlaps."""
+        (corner, *headers), _, *rows = (
+            x[2:-2].split(" | ") for x in text.splitlines() if x[:1] == "|"
+        )
+        if corner == "run" and "*: the fewest" not in text and "Bold" not in text:
+            return
+        for column, header in enumerate(headers):
+            shown = []
+            for name, *cells in rows:
+                remarks = cells[column].partition(" [")[2]
+                words = f"{name}, {header if corner != 'run' else ''}, {remarks}"
+                if _NUMBER.match(cells[column].strip("*")):
+                    is_marked = name.endswith(" *") or cells[column].startswith("**")
+                    shown += [(x, is_marked) for x in self._pick(words, self._rows)]
+            for best in (x for x, is_marked in shown if is_marked):
+                if best["shown"] == "final" and "*: the fewest" not in text:
+                    return
+                self.checked["marks"] += 1
+                name = "cost" if "*: the fewest" in text else "value"
+                for row, _ in shown:
+                    is_rival = all(row[x] == best[x] for x in numbers.PROBLEM)
+                    if is_rival and row is not best:
+                        assert not numbers.overlap(row, best, name), header
 
     def latex(self, text):
         text = re.sub(r"\$\{\}\\times 10\^\{(.*?)\}\$", r"e\1", text)
@@ -160,12 +212,35 @@ class Reader:
         if unit := re.search(r"\((%|[kMG]?(B|bit))\)$", header):
             cell = re.sub(r"([\d.,]+)", rf"\1 {unit[1]}", cell)
         for name, text in zip((column, "gain"), cell.split(" ("), strict=False):
-            (mean, slack), *errors = [*_numbers(text)] or [(np.nan, 0)]
-            self._check(kind, words, name, mean, slack)
-            for error, slack in errors:  # with two digits
-                self._check(
-                    kind, words, f"{name}_error", error, max(slack, 0.05 * error)
-                )
+            self._amount(kind, words, name, text)
+
+    def _amount(self, kind, words, column, text, has_error=True):
+        """Check a number or a range, with its error."""
+        value, _, error = text.partition("±")
+        value += "%" * ("%" in text)
+        (low, slack), *upper = [*_numbers(value)] or [(np.nan, 0)]
+        rows = self._pick(words, self._rows)
+        if np.isnan(low) or len(rows) != 1:
+            return self._check(kind, words, column, low, slack)
+        (row,) = rows
+        assert bool(upper) == numbers.is_range(row, column), (words, column, text)
+        expected = numbers.shown_error(row, column) if has_error else np.nan
+        if error:
+            assert has_two_digits(text), text
+            ((got, _),) = _numbers(error + "%" * ("%" in value))
+            assert abs(got - expected) <= 0.051 * got, (words, column, text, expected)
+            slack = max(slack, 0.051 * got)
+        else:
+            assert np.isnan(expected) or column not in _WITH_ERRORS, (words, text)
+        least, most = numbers.ends(row, column)
+        if not upper:
+            slack = max(slack, 0.005 * low * (least < most))
+            return self._check(kind, words, column, low, slack)
+        self.checked["range"] += 1
+        ((high, _),) = upper
+        room = max(2 * slack * bool(error), 0.01 * high)
+        assert least - room <= low <= least * (1 + 1e-5), (words, text, least)
+        assert most * (1 - 1e-5) <= high <= most + room, (words, text, most)
 
     def panel(self, panel):
         title = panel.get_title()
@@ -180,12 +255,14 @@ class Reader:
                 words += f", {panel.get_ylabel()} {names[i]}, {text.get_text()}"
                 cells = panel.images[0].get_array().filled(np.nan)
                 self._check("drawn", words, "value", cells[i, j])
+                self._label(words, text.get_text())
         elif panel.containers:
             bars = panel.get_yticklabels(), panel.containers[-1], panel.texts
             for name, bar, text in zip(*bars, strict=True):
                 is_fault = text.get_text().strip()[0].isalpha()
                 end = np.nan if is_fault else bar.get_x() + bar.get_width()
                 self._check("drawn", f"{name.get_text()}, {title}", "value", end)
+                self._label(f"{name.get_text()}, {title}", text.get_text())
         elif panel.get_xlabel() not in ("", "seconds, measured"):
             legend = panel.get_legend()
             inside = (
@@ -201,6 +278,13 @@ class Reader:
                         f"{line.get_label()}, {title}, {inside.get(line.get_color())}"
                     )
                     self._line(panel, line, words, ticks)
+
+    def _label(self, words, text):
+        """Check that the text of a bar or a cell is a range if its number is one."""
+        text = text.replace(" to\n", " to ").partition("\n")[0]
+        for row in self._pick(words, self._rows):
+            if " to " in text or numbers.is_range(row, "value"):
+                self._amount("drawn", words, "value", text, has_error=False)
 
     def _line(self, panel, line, words, ticks):
         axis = panel.get_xlabel()
@@ -222,7 +306,12 @@ class Reader:
                 at = f"{_at_point(words, k)}, {axis} {tick}"
                 self._check("drawn", at, "value", y, among=rows)
                 for row in self._pick(at, rows):
-                    if (error := row["value_error"]) > 0:
+                    has_marker = np.resize(line.get_markevery() or True, k + 1)[k]
+                    if numbers.is_range(row, "value"):
+                        ends = [[x, end] for end in numbers.ends(row, "value")]
+                        assert any(np.allclose(bar, ends) for bar in bars), at
+                        assert not has_marker, at
+                    if (error := numbers.shown_error(row, "value")) > 0:
                         ends = [[x, y - error], [x, y + error]]
                         assert any(np.allclose(bar, ends) for bar in bars), at
 

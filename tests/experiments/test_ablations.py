@@ -109,7 +109,7 @@ def test_a_target_must_be_reached_by_every_seed(ratios, compare):
     seen = compare(ratios, panel="ratio", until=3, legend={"a": "Top-k"})
     assert (
         seen.table[2]
-        == "| Top-k | diverged | reached by 1 of 2 | 2.50 ± 0.50 (0.4x ± 0.08) | - |"
+        == "| Top-k | diverged | reached by 1 of 2 | 2.50 ± 0.50 (0.4x ± 0.080) | - |"
     )
     assert seen.legend == ["Top-k", "exact", "diverged", "not reached"]
 
@@ -269,9 +269,12 @@ def test_a_lucky_single_seed_is_not_the_best_of_a_sweep(made):
     assert table.grid.value(table.chosen["a"], RATE) == 2
 
 
-def test_an_exact_tie_has_one_winner_in_any_order(made):
+def test_an_exact_tie_has_the_same_winners_in_any_order(made):
     runs = [made(1, {}, label, seed) for label in "ba" for seed in (0, 1)]
-    assert standings(runs).winners() == standings(runs[::-1]).winners() == {"a"}
+    for table in standings(runs), standings(runs[::-1]):
+        assert table.best_of(table.settings) == "a" and not table.winners()
+    runs += [made(2, {}, "c", seed) for seed in (0, 1)]
+    assert standings(runs).winners() == standings(runs[::-1]).winners() == {"a", "b"}
 
 
 def test_a_smoothed_loss_says_so_and_shows_its_peaks(made, compare):

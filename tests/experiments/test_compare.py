@@ -134,14 +134,14 @@ def test_seeds_share_a_row_and_row_names_omit_irrelevant_settings():
     assert [*again] == ["byte, in runs/a", "byte, in runs/b"]
     table, said = cost_table([made(0), made(1)])
     (row,) = table.rows
-    # The runs end at losses 1 and 2. They reach a loss of 2 after 5 and 10 steps, at
-    # 0.2 s per step.
+    # The runs end at losses 1 and 2. They reach a loss of 2 in steps 1 to 5 and 6 to
+    # 10, at 0.2 s per step.
     assert [str(cell) for cell in row] == [
         "byte",
         "2",
         "1.50 ± 0.50",
-        "7.5 ± 2.5",
-        "1.50 ± 0.50",
+        "3.5 to 7.5 ± 2.5",
+        "0.7 to 1.5 ± 0.50",
     ]
     assert "standard error" in said
 
@@ -157,24 +157,25 @@ def test_ties_follow_a_paired_t_test():
     for count in [2, 3, 5] * 20:
         first = 10 * rng.normal(size=count)
         second = first + rng.normal(2, size=count)
-        tie = ranking.is_tie(dict(enumerate(first)), dict(enumerate(second)))
+        tie = ranking.difference(dict(enumerate(first)), dict(enumerate(second))).is_tie
         assert tie == (stats.ttest_rel(first, second).pvalue >= 0.05)
         seen.add(tie)
     assert seen == {True, False}
     # A seed that only one setting has is ignored, even if its loss is the lowest.
     losses = np.array([[5, 6, np.nan], [6, 7, 0], [np.nan] * 3])
     assert ranking.order(-losses) == [0, 1] and ranking.order(losses) == [1, 0]
-    assert not ranking.is_tie({0: 5, 1: 6}, {0: 6, 1: 7, 2: 0})
+    assert not ranking.difference({0: 5, 1: 6}, {0: 6, 1: 7, 2: 0}).is_tie
 
 
 def test_the_best_row_is_marked_and_rows_stay_on_one_line():
     runs = [made(s, label=f"{k} long label") for k in "ab" for s in (1, 2)]
     table, said = cost_table([*runs, made(0)])
-    console = Console(width=62)
+    console = Console(width=72)
     with console.capture() as printed:
         console.print(table)
     *_, best, tie, single, note = printed.get().splitlines()
-    assert best.startswith("a long label * ") and " same " in tie
+    assert best.startswith("a long label * ") and tie.startswith("b long label * ")
+    assert " same " in best and " same " in tie
     assert single.split()[:3] == ["byte", "1", "1"] and "not ranked" in said
     assert note == "A wider terminal also shows: measured s."
 
@@ -274,8 +275,8 @@ def test_curves_of_other_programs_are_compared_with_ours(lab):
     status, out, err = lab.main("compare", *both, "--network", "10gbit", "--until", "3")
     assert status == 0, err
     rows = {line.split()[0]: line.split()[1:] for line in out.splitlines() if line}
-    # The curve ends at 1. It is below 3 at step 10, one second after its start.
-    assert rows["torch"] == ["1", "10", "-", "-", "1", "-"]
+    # The curve ends at 1. It is below 3 by step 10, one second after its start.
+    assert " ".join(rows["torch"]) == "1 1 to 10 - - 0.1 to 1 -"
     # The row is named just "bytegrad": settings that the torch curve lacks are not
     # added to the name.
     assert rows["bytegrad"][1] != "-"

@@ -112,8 +112,11 @@ def test_unequal_budgets_are_not_ranked_in_silence(lab):
 def test_a_baseline_of_one_worker_is_compared_with_care(lab):
     single = {"name": "gradient_allreduce", "label": "single", "workers": 1}
     lab.run(where="simulate", algorithms=[single, "bytegrad"])
-    rows, out = compare(lab, "--until", "end", "--against", "bytes")
+    flags = "--until", "end", "--against", "bytes"
+    rows, _ = compare(lab, *flags, "--by", "algorithm=single,bytegrad")
     assert [row["gain in bytes over single"] for row in rows] == ["", ""]
+    rows, out = compare(lab, *flags)
+    assert [row["gain in bytes over bytegrad"] for row in rows] == ["1", ""]
     assert "Traffic is per worker" in out
     assert "single does not train on the pooled data" in out
 

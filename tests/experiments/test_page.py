@@ -28,7 +28,7 @@ TWO = {
 
 def curve(name, accuracies, sent, *finals, diverged=False) -> costs.Aligned:
     """Make a setting with a final accuracy for each seed, and a cost for each step."""
-    points = zip([0, 2, 3], accuracies, strict=False)
+    points = enumerate(accuracies)
     records = [{"step": step, LEAD: x} for step, x in points]
     runs = []
     for seed, final in enumerate(finals):

@@ -57,9 +57,9 @@ def test_a_far_worse_row_shows_its_difference_and_rounding_reads_same(made):
     table, _ = cost_table(runs)
     column = table.headers.index(ranking.DIFFERENCE)
     assert {row[0].plain: row[column].plain for row in table.rows} == {
-        "best *": "",
+        "best *": "same",
         "far": "+4 [-9, +17]",
-        "twin": "same",
+        "twin *": "same",
     }
 
 
@@ -134,10 +134,10 @@ def test_a_curve_of_one_point_is_visible(seeds):
 
 def test_a_cost_that_rests_on_the_first_evaluation_is_named(made):
     run = made()
-    often = run._replace(metrics=[{"step": 5, "eval/loss": 2.0}, run.metrics[-1]])
+    often = run._replace(metrics=[{"step": 9, "eval/loss": 2.0}, run.metrics[-1]])
     for own, is_named in ((run, True), (often, False)):
         _, note = cost_table([own])
-        assert ("smaller eval_every" in note) == is_named
+        assert ("lower eval_every" in note) == is_named
 
 
 def test_names_are_escaped_in_each_format():

@@ -95,7 +95,7 @@ def test_tune_keeps_the_all_reduce_for_a_small_gain(seconds, chosen, kept):
     first, _ = tuning.exact_first([row("bytegrad", seconds), exact])
     assert first.candidate.run.label == chosen
     gains = tuning.gains(first, exact, search.Priced(np.array([0, 0.6]), 0.0))
-    assert math.isclose(gains["bfloat16 all-reduce"], 0.6 / first.seconds)
+    assert math.isclose(gains["bfloat16 all-reduce"].mean, 0.6 / first.seconds)
     assert ("Keep the bfloat16 all-reduce" in tuning.verdict(first, gains)) == kept
 
 

@@ -28,9 +28,10 @@ from bagua_jax.experiments._config import ExperimentConfig, Run
 from bagua_jax.experiments._costs import executed, links, peer_traffic, totals
 from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._reports.quality import direction
+from bagua_jax.experiments._reports.results.estimates import Estimate
 from bagua_jax.experiments._reports.time_and_bytes import hosts
 from bagua_jax.experiments._reports.time_and_bytes.clock import Clock
-from bagua_jax.experiments._reports.time_and_bytes.costs import reached
+from bagua_jax.experiments._reports.time_and_bytes.costs import earliest, reached
 from bagua_jax.experiments._setup import catalog, sweep
 from bagua_jax.experiments._setup.data import inputs
 from bagua_jax.experiments._setup.data.feed import feed
@@ -427,6 +428,17 @@ class Scored(NamedTuple):
         if len(self.seconds) < 2 or not math.isfinite(self.mean):
             return math.nan
         return float(self.seconds.std(ddof=1)) / math.sqrt(len(self.seconds))
+
+    def estimates(self) -> tuple[Estimate, Estimate]:
+        """Return the steps and the seconds to a reached target, with their ranges."""
+        pairs = zip(self.trials, self.steps.tolist(), strict=True)
+        firsts = [earliest(trial, metric_of(trial), step) for trial, step in pairs]
+        least = statistics.fmean(self.candidate.seconds(int(step)) for step in firsts)
+        steps = float(self.steps.mean())
+        return (
+            Estimate(steps, math.nan, statistics.fmean(firsts), steps),
+            Estimate(self.mean, self.error, least, self.mean),
+        )
 
 
 Train = Callable[[Run], Finished]

@@ -18,6 +18,7 @@ from bagua_jax.experiments._advice.search import (
 from bagua_jax.experiments._reports.drawing import colors, figures
 from bagua_jax.experiments._reports.drawing.figures import drawable
 from bagua_jax.experiments._reports.quality.curves import words
+from bagua_jax.experiments._reports.results.estimates import Estimate
 from bagua_jax.experiments._reports.terminal import Table, human_bytes
 
 EXACT = "gradient_allreduce"
@@ -41,6 +42,13 @@ class Row(NamedTuple):
         """Seconds to the target if there were trials, and otherwise of a step."""
         return self.scored.mean if self.scored else self.candidate.priced.step
 
+    @property
+    def estimate(self) -> Estimate:
+        """The finite :attr:`seconds`, with the range that the trials allow."""
+        if self.scored:
+            return self.scored.estimates()[1]
+        return Estimate(self.seconds, math.nan, self.seconds, self.seconds)
+
 
 def exact_first(rows: Sequence[Row]) -> list[Row]:
     """Put the exact mean first, if it is among the rows and the best gains little."""
@@ -50,7 +58,7 @@ def exact_first(rows: Sequence[Row]) -> list[Row]:
     return list(rows)
 
 
-def gains(chosen: Row, exact: Row, usual: Priced | None) -> dict[str, float]:
+def gains(chosen: Row, exact: Row, usual: Priced | None) -> dict[str, Estimate]:
     """Return how many times faster the choice is than each all-reduce, if known.
 
     Args:
@@ -60,25 +68,40 @@ def gains(chosen: Row, exact: Row, usual: Priced | None) -> dict[str, float]:
     """
     if not math.isfinite(chosen.seconds + exact.seconds) or chosen.seconds == 0:
         return {}
-    found = {"exact mean in float32": exact.seconds / chosen.seconds}
+    gain = exact.estimate.over(chosen.estimate)
+    if chosen.candidate is exact.candidate:
+        gain = gain._replace(low=1.0, high=1.0)
+    found = {"exact mean in float32": gain}
     if usual is None:
         return found
     shorter = usual.step / exact.candidate.priced.step
-    return {baseline.NAME: shorter * exact.seconds / chosen.seconds} | found
+    scaled = Estimate(*(shorter * x for x in gain[:4]), is_gain=True)
+    return {baseline.NAME: scaled} | found
 
 
-def verdict(chosen: Row, gain: Mapping[str, float]) -> str:
+def verdict(chosen: Row, gain: Mapping[str, Estimate]) -> str:
     """State the gains of the choice, and whether they are worth a change."""
     if not gain:
         return "No gain is stated: the exact mean or the choice misses the target."
     what = "reaches the target" if chosen.scored else "takes a step"
-    over = " and ".join(f"{x:.2f} times as fast as the {k}" for k, x in gain.items())
+    over = " and ".join(f"{_times(x)} as fast as the {k}" for k, x in gain.items())
     text = f"{chosen.candidate.run.label} {what} {over}."
-    if min(gain.values()) < baseline.MIN_GAIN:
+    kept = min(gain, key=lambda name: gain[name].mean)
+    if gain[kept].mean < baseline.MIN_GAIN:
         least = f"{baseline.MIN_GAIN - 1:.0%}"
-        kept = min(gain, key=gain.__getitem__)
         text += f" Keep the {kept}: a gain below {least} is not worth a change."
+    elif gain[kept].low <= 1:
+        text += (
+            " The trials show no gain, because they reach the target within a few "
+            "evaluations. Give fewer --steps, or a harder --target."
+        )
     return text
+
+
+def _times(gain: Estimate) -> str:
+    if gain.is_range:
+        return gain.text().replace("x", " times")
+    return f"{gain.mean:.2f} times"
 
 
 def settings(chosen: Mapping[str, Any]) -> str:
@@ -143,8 +166,7 @@ def table(rows: Sequence[Row], target: float | None) -> Table:
 def _target_cells(scored: Scored) -> list[str]:
     if not math.isfinite(scored.mean):
         return ["not reached", ""]
-    error = "" if math.isnan(scored.error) else f" ± {scored.error:.2g}"
-    return [f"{scored.steps.mean():.0f}", f"{scored.mean:.3g}{error}"]
+    return [estimate.text() for estimate in scored.estimates()]
 
 
 def facts(row: Row) -> dict[str, Any]:
@@ -163,6 +185,7 @@ def facts(row: Row) -> dict[str, Any]:
             "trials": [str(trial.folder) for trial in scored.trials],
             "steps_to_target": scored.steps.tolist() if reached else None,
             "seconds_to_target": scored.seconds.tolist() if reached else None,
+            "least_mean_seconds_to_target": row.estimate.low if reached else None,
         }
     return found | ({"workers": scale._asdict()} if scale else {})
 

@@ -46,11 +46,13 @@ def execute(
         compare_axes,
         compare_question,
     )
+    from bagua_jax.experiments._costs import pooled
     from bagua_jax.experiments._reports.settings import selection
 
     copies = [(x, run) for run in found for x in _on_networks(run, command._networks)]
     origins = {id(copy.settings): id(run) for copy, run in copies}
-    selected = selection.select([copy for copy, _ in copies], command.by)
+    runs = pooled.without_links(copy for copy, _ in copies)
+    selected = selection.select(runs, command.by)
     command = dataclasses.replace(command, by=selected.by)
     command = compare_axes.with_own_samples(command, selected.runs)
     tasks = compare_question.by_task(command, selected.runs)

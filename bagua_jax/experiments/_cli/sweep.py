@@ -135,6 +135,7 @@ def execute(command: SweepCommand) -> base.Outcome:
     from bagua_jax.experiments._config import secrets as _secrets
     from bagua_jax.experiments._costs import clock
     from bagua_jax.experiments._reports import sweep as tables
+    from bagua_jax.experiments._reports.settings.object_names import spoken
     from bagua_jax.experiments._reuse import decisions
     from bagua_jax.experiments._setup import catalog, own_optimizers
     from bagua_jax.experiments._setup.data import inputs, partitions
@@ -218,7 +219,7 @@ def execute(command: SweepCommand) -> base.Outcome:
         return _outcome(own, sweep_runs.train_runs(own, console))
 
     settings = f"{len(runs)} runs, {', '.join(f'{k}={v}' for k, v in grid.items())}"
-    console.print(f"{config.experiment}: {settings}", soft_wrap=True)
+    console.print(spoken(f"{config.experiment}: {settings}"), soft_wrap=True)
     if config.claims:
         console.print("A sweep does not check the config's claims; `run` does.")
     if command.launcher == "slurm":

@@ -280,7 +280,9 @@ def main(command: TuneCommand) -> int:
     )
     head += "# It does not fit into the memory of these GPUs.\n" * (not fitting)
     path.write_text(head + dump_to_run(rows[0].candidate.config), "utf-8")
-    facts = {"title": title, "seconds": form, "gain_over": gains}
+    facts: dict[str, Any] = {"title": title, "seconds": form}
+    facts["gain_over"] = {name: gain.mean for name, gain in gains.items()}
+    facts["least_gain_over"] = {name: gain.low for name, gain in gains.items()}
     settings = [
         tables.facts(row) | gpu_memory.facts(scale.footprint(row.candidate.run), budget)
         for row in rows
@@ -317,7 +319,8 @@ _DRAWS = 10  # of a random field
 _TRIAL_SECONDS = 1.0  # to start a trial and write its files, besides compiling
 _FOOTNOTE = {
     False: "A faster step may learn less: --target measures that, too.",
-    True: "Numbers of steps are measured; ± is the standard error over seeds.",
+    True: "Numbers of steps are measured; ± is the standard error over seeds, and a "
+    "range is between two evaluations.",
 }
 
 

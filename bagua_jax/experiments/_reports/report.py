@@ -10,12 +10,12 @@ from rich.text import Text
 
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._config import ExperimentConfig, claims
-from bagua_jax.experiments._costs import totals
+from bagua_jax.experiments._costs import pooled, totals
 from bagua_jax.experiments._costs.finished_run import Total
 from bagua_jax.experiments._reports.drawing import colors, drawn
 from bagua_jax.experiments._reports.drawing.loss_figures import Curve, Figure, draw_all
 from bagua_jax.experiments._reports.html import page
-from bagua_jax.experiments._reports.quality import percent
+from bagua_jax.experiments._reports.quality import percent, rounding
 from bagua_jax.experiments._reports.quality.curves import (
     ended_above,
     trailing_median,
@@ -29,6 +29,7 @@ from bagua_jax.experiments._reports.settings.comparison import (
     LeftOut,
     Result,
 )
+from bagua_jax.experiments._reports.settings.object_names import spoken
 from bagua_jax.experiments._reports.settings.seeds import (
     differences,
     said,
@@ -91,9 +92,11 @@ def _write_all(
     headline: str,
     figures: bool,
 ) -> None:
-    folder, results = Path(config.output) / config.experiment, compared.results
+    folder = Path(config.output) / config.experiment
     console.print()
-    runs = [result.found for result in results]
+    runs = pooled.without_links(result.found for result in compared.results)
+    pairs = zip(compared.results, runs, strict=True)
+    results = [result._replace(found=run) for result, run in pairs]
     seconds = clocks.of_results(clock, results) if clock else {}
     if simulated.has_clock(runs):
         seconds = {
@@ -107,11 +110,12 @@ def _write_all(
     notes += _describe_optimizers(results), _describe_own_fields(config, results)
     notes += rounds.other_than_asked(runs, config.rounds)
     notes += fairness.other_data(runs)
+    notes += rounding.notes(runs, f"eval/{_first_metric(results)}")
     groups = {result.label: [result.found] for result in results}
     doubt = fairness.of(Standings.of_groups(groups, f"eval/{_first_metric(results)}"))
     notes += [doubt.text] if doubt and not doubt.is_serious else []
     for line in filter(None, notes):
-        console.print(line, soft_wrap=True)
+        console.print(spoken(line), soft_wrap=True)
     if clock:
         console.print(clocks.table(clock, seconds, compared.results))
         console.print(clocks.assumptions(clock, results), style="dim")

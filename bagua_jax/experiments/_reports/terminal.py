@@ -12,12 +12,15 @@ from rich.segment import Segment
 from rich.table import Table as RichTable
 from rich.text import Text
 
+from bagua_jax.experiments._reports.settings.object_names import spoken
+
 _GAP = 2  # spaces between columns
 _NAME_WIDTH = 12  # names wrap at this width if the other columns need the room
 _TEXT_WIDTH = 30  # smallest width of a column of text
 _INSIDE_A_NUMBER = re.compile(
     r" (?=±)|(?<=±) |(?<=\d,) (?=[+-])|(?<=\d) (?=[µmkMGT]?(B|bit|s)\b|%)"
 )
+_INSIDE_A_RANGE = re.compile(r"(?<=\d) to (?=\d)")
 _JOINT = "\ue000"  # stands for such a space while rich wraps the cells
 
 
@@ -62,7 +65,7 @@ class Table:
         left: Collection[str] = (),
         optional: Sequence[str] = (),
     ):
-        self.headers, self.title = list(headers), title
+        self.headers, self.title = [*map(spoken, headers)], title
         self.rows = [
             [Text(cell) if isinstance(cell, str) else cell for cell in row]
             for row in rows
@@ -202,13 +205,15 @@ def print_footnotes(console: Console, notes: Sequence[str]) -> None:
     others = [x for x in notes if not isinstance(x, Definition)]
     for line in "; ".join(filter(None, keys)), " ".join(others):
         if line:
-            console.print(line, style="dim")
+            console.print(spoken(line), style="dim")
 
 
 def _joined(cell: Text) -> Text:
-    """Make each number with its unit and its error one word."""
+    """Make each number with its unit and its error one word; a range is two."""
+    text, ranges = _INSIDE_A_RANGE.subn(f"{_JOINT}to{_JOINT}", cell.plain)
+    text = _INSIDE_A_NUMBER.sub(_JOINT, text)
     joined = cell.copy()
-    joined.plain = _INSIDE_A_NUMBER.sub(_JOINT, cell.plain)
+    joined.plain = text.replace(f"{_JOINT}±", " ±") if ranges else text
     return joined
 
 

@@ -82,9 +82,10 @@ class Finished(NamedTuple):
                 ``"state"`` is like ``Task.init_state``, such as batch statistics.
                 ``"table"`` is a dict of arrays for the task ``table``: the names of the
                 ``features`` (``column`` or ``column=category``), their ``mean`` and
-                ``scale``, the ``label``, and its ``classes``; for a regression
-                ``label_mean`` and ``label_scale`` instead. For the task ``images`` it
-                has each channel's ``mean`` and ``scale``, for pixels from 0 to 255.
+                ``scale``, with ``missing=fill`` their ``median``, the ``label``, and
+                its ``classes``; for a regression ``label_mean`` and ``label_scale``
+                instead. For the task ``images`` it has each channel's ``mean`` and
+                ``scale``, for pixels from 0 to 255.
             into: an NNX or Equinox module like the one that ``from_model`` got.
 
         Returns:
@@ -338,6 +339,7 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
         measured ``seconds_so_far``, ``diverged``, which is true in all rows of a run
         that has diverged, and ``samples``: those of all workers so far, or their
         tokens for a built-in text task. A cost that is not counted is missing.
+        A label with one worker has no links if another label has several workers.
 
         If an algorithm is its own optimizer, ``optimizer.learning_rate`` has its rate,
         and the other columns of ``optimizer`` are empty. So is an argument that another
@@ -352,7 +354,9 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
         reason = extras.missing(error, "experiments.frame")
         raise ModuleNotFoundError(reason, name=error.name) from None
 
-    runs = [*runs]
+    from bagua_jax.experiments._costs import pooled  # it imports jax
+
+    runs = pooled.without_links(runs)
     with names._without_imports():
         runs = [run._replace(settings=_used(run)) for run in runs]
         fields = _fields.opened([run.settings for run in runs])

@@ -21,6 +21,7 @@ import numpy as np
 
 from bagua_jax._internal import submodules
 from bagua_jax.experiments._reports.drawing.figures import STYLE as STYLE
+from bagua_jax.experiments._reports.quality import digits
 from bagua_jax.experiments.studies import _scripts
 
 __all__ = [
@@ -131,13 +132,14 @@ def compare(rows: Sequence[Row]) -> str:
     >>> print(compare([Row("largest step", 2 / 3, 0.67, 0.01)]))
     | what | predicted | measured |
     |---|---:|---:|
-    | largest step | 0.6667 | 0.67 ± 0.01 |
+    | largest step | 0.6667 | 0.670 ± 0.010 |
     """
     lines = ["| what | predicted | measured |", "|---|---:|---:|"]
     for row in rows:
-        error = f" ± {row.error:.1g}" if row.error else ""
-        numbers = f"{row.predicted:.4g} | {row.measured:.4g}{error}"
-        lines.append(f"| {row.what} | {numbers} |")
+        measured = f"{row.measured:.4g}"
+        if digits.is_known(row.measured, row.error):
+            measured = digits.written(row.measured, row.error)
+        lines.append(f"| {row.what} | {row.predicted:.4g} | {measured} |")
     return "\n".join(lines)
 
 

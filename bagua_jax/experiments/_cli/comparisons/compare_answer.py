@@ -10,12 +10,13 @@ from bagua_jax.experiments._cli.comparisons.compare_figure import Figure
 from bagua_jax.experiments._cli.shared import base
 from bagua_jax.experiments._costs.communication_rounds import are_steps
 from bagua_jax.experiments._reports.drawing.layout import Layout
-from bagua_jax.experiments._reports.quality import direction, metrics
+from bagua_jax.experiments._reports.quality import direction, metrics, rounding
 from bagua_jax.experiments._reports.quality.curves import have_own_models
 from bagua_jax.experiments._reports.results import earlier, effects, fairness
 from bagua_jax.experiments._reports.results.contrasts import Contrasts
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
+from bagua_jax.experiments._reports.settings.object_names import spoken
 from bagua_jax.experiments._reports.settings.question import Question
 from bagua_jax.experiments._reports.tables import effect_tables, export, result_tables
 from bagua_jax.experiments._reports.tables.result_tables import Sheet
@@ -57,7 +58,7 @@ class Comparison:
         self._layout = layout
         self._title = seeds.experiments_of(table.runs)
         if task != self._title:
-            self._title += f" (task {task})"
+            self._title += f" (task {spoken(task)})"
 
         question = table.question
         if question.facet and question.has_curves and question.finds_lines:
@@ -128,7 +129,7 @@ class Comparison:
             print_footnotes(console, footnotes)
         notes = self._notes()
         for line in (*self._hints(), *notes):
-            console.print(line, soft_wrap=True)
+            console.print(spoken(line), soft_wrap=True)
         for file in files:
             cautions = (f"Warning: {line}" for line in decisions.cautions(self.runs))
             note = " ".join([*written.notes, *notes, *cautions])
@@ -296,7 +297,10 @@ class Comparison:
             notes.append(result_tables.OWN_LOSS)
         if self._question.keeps_best and not self.effect:
             notes += _choices(table)
-        notes += fairness.other_data(self.runs)
+        has_only_costs = self.effect and self.effect.cost and not table.tuned
+        if not has_only_costs or table.is_target_rounded:
+            notes += rounding.notes(self.runs, table.metric)
+        notes += fairness.unnamed(table) + fairness.other_data(self.runs)
         if self._question.is_goal and self._question.until is None:
             notes += fairness.notes(self.kept)
         edges = table.edges()

@@ -73,7 +73,9 @@ def compare(runs: _Source | Iterable[_Source], **options: Any) -> Compared:
         are the settings of the printed table. Each row also has its setting's ``final``
         metric and ``final_error``. With ``until`` it has the ``cost``, ``cost_error``,
         ``gain``, ``gain_error`` and ``baseline``; with a target, ``reached`` counts the
-        seeds that got there.
+        seeds that got there. The cost is that of the first evaluation at the target.
+        The true one is between ``cost_low`` and ``cost_high``, and the true gain
+        between ``gain_low`` and ``gain_high``.
 
     Raises:
         ConfigError: if there is no run, or an option is unknown or not valid.

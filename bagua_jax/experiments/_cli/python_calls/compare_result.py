@@ -12,7 +12,7 @@ from bagua_jax.experiments._reports.drawing import aligned
 from bagua_jax.experiments._reports.results import baselines
 from bagua_jax.experiments._reports.results.contrasts import Contrasts
 from bagua_jax.experiments._reports.results.pipeline import FINAL
-from bagua_jax.experiments._reports.settings import seeds
+from bagua_jax.experiments._reports.settings import object_names, seeds
 from bagua_jax.experiments._reports.settings.grid import ALGORITHM
 from bagua_jax.experiments.runs import _fields
 from bagua_jax.experiments.runs.finished import Finished
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 _OF_POINT = "label", "line", "x", "mean", "error", "fault", "compute_seconds", "ideal"
 _OF_GAIN = "gain", "gain_error", "baseline"
+_BOUNDS = "cost_low", "cost_high", "gain_low", "gain_high"
 
 
 class Compared(list[Finished]):
@@ -74,7 +75,11 @@ def _tidy(comparison: Comparison) -> "pandas.DataFrame":
     rows = rows.join(of_settings, on="setting")
     if "task" not in rows:
         rows.insert(0, "task", comparison.task)
-    return rows.infer_objects()
+    rows = rows.infer_objects()
+    for name in rows.select_dtypes(exclude=["number", "bool"]):
+        rows[name] = rows[name].map(functools.partial(object_names.in_column, name))
+    order = sorted(rows, key=_BOUNDS.__contains__)  # released columns keep their places
+    return rows.filter(order).infer_objects()
 
 
 def _points(comparison: Comparison) -> "pandas.DataFrame":
@@ -90,8 +95,7 @@ def _points(comparison: Comparison) -> "pandas.DataFrame":
             baselines.of_settings(table) if question.has_span else table.frame(FINAL)
         )
         points = points.assign(line=points.index, x=np.nan)
-    columns = [*_OF_POINT, "cost", "cost_error", *_OF_GAIN]
-    return points.filter(columns)
+    return points.filter([*_OF_POINT, "cost", "cost_error", *_OF_GAIN, *_BOUNDS])
 
 
 def _curves(comparison: Comparison) -> "pandas.DataFrame":

@@ -1,8 +1,9 @@
 """Draw results against the values of a field."""
 
 import functools
+import math
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -11,6 +12,7 @@ from bagua_jax.experiments._reports.drawing import colors, figures
 from bagua_jax.experiments._reports.drawing.layout import Layout
 from bagua_jax.experiments._reports.results import baselines
 from bagua_jax.experiments._reports.results.effects import SPEEDUP, Effect, named
+from bagua_jax.experiments._reports.results.estimates import Estimate
 from bagua_jax.experiments._reports.results.pipeline import DIVERGED, MISSED, PARTLY
 from bagua_jax.experiments._reports.time_and_bytes import costs
 
@@ -20,6 +22,9 @@ if TYPE_CHECKING:
 _DEFAULT = Layout()
 _MARKS = {DIVERGED: "x", MISSED: r"$\uparrow$"}
 _IDEAL = {"linestyle": ":", "color": "#777777"}
+_RANGE = {"linewidth": 6, "alpha": 0.3}
+_RANGE_NAME = "range that the records allow"
+_ARROW_UP = 10  # matplotlib's caret that stands on its point
 _MARK_HEIGHT = 0.045  # of a row of marks, as a share of the panel
 _TICK_LETTERS = 44  # that fit side by side below a panel
 
@@ -33,6 +38,7 @@ def plot(
 ) -> None:
     """Plot each line with its standard errors, and mark the points without a result.
 
+    A result that is known only as a range has a pale bar instead of its marker.
     ``color`` and ``details`` are by line, for a panel that is one of several.
     """
     details = effect.details if details is None else details
@@ -51,7 +57,7 @@ def plot(
         name = figures.legend_text(named(line, details.get(line, ""), rename))
         has_no_time = not effect.field and rows["fault"].iloc[0]  # on any network
         if line not in sloped or has_no_time:
-            _plot_level(panel, rows, color[line], name)
+            _plot_level(panel, effect, rows, color[line], name)
             continue
         at = rows["x"].map([*effect.ticks].index if scale == "point" else float)
         look = figures.look_on_paper([*color].index(line), color[line]) | {
@@ -62,11 +68,18 @@ def plot(
             at += 0.5 * ((sloped.index(line) + 0.5) / len(sloped) - 0.5)
             look["linestyle"] = "none"
         rows = rows.assign(at=at).sort_values("at")
-        at, mean, error = (rows[key].to_numpy() for key in ("at", "mean", "error"))
+        at, mean = (rows[key].to_numpy() for key in ("at", "mean"))
+        results = effect.estimates(rows)
+        error = np.array([result.shown_error for result in results])
+        if any(result.is_range for result in results):
+            look["markevery"] = [not result.is_range for result in results]
+            _plot_ranges(panel, at, results, color[line])
         panel.plot(at, mean, **look, label=name)
         panel.vlines(at, mean - error, mean + error, color[line], linewidth=1)
         if any(rows["fault"]):
             failed[color[line]] = rows.query("fault != ''")
+    if any(result.is_range for result in effect.estimates()):
+        panel.plot([], [], color="#555555", label=_RANGE_NAME, **_RANGE)
     if effect.relative_to and effect.field == "workers":
         _plot_linear_speedup(panel, effect)
     if "ideal" in effect.points and effect.field == "workers":
@@ -98,14 +111,34 @@ def _plot_linear_speedup(panel: Any, effect: Effect) -> None:
         panel.plot(workers, workers / float(first), **_IDEAL, label="linear")
 
 
-def _plot_level(panel: Any, rows: "pandas.DataFrame", color: str, name: str) -> None:
+def _plot_ranges(
+    panel: Any, at: np.ndarray, results: Sequence[Estimate], color: str
+) -> None:
+    """Plot the results that are ranges; one without an upper end gets an arrow."""
+    for x, result in zip(at, results, strict=True):
+        if result.is_range:
+            is_open = result.high == math.inf
+            high = result.mean if is_open else result.high
+            panel.vlines(x, result.low, high, color, gid=_RANGE_NAME, **_RANGE)
+            if is_open:
+                panel.scatter(x, high, 28, color, marker=_ARROW_UP, linewidths=0)
+
+
+def _plot_level(
+    panel: Any, effect: Effect, rows: "pandas.DataFrame", color: str, name: str
+) -> None:
     """Plot a line that does not depend on the field."""
-    mean, error, fault = rows.iloc[0][["mean", "error", "fault"]]
+    result = effect.estimates(rows)[0]
+    mean, error, fault = result.mean, result.shown_error, rows["fault"].iloc[0]
     look = {"color": color, "linestyle": "--", "linewidth": 1.1}
     if fault:
         panel.plot([], [], **look, label=f"{name} ({fault})")
         return
     panel.axhline(mean, **look, label=name)
+    if result.is_range:
+        high = result.high if result.high < math.inf else mean
+        pale = {"color": color, "alpha": _RANGE["alpha"] / 2, "linewidth": 0}
+        panel.axhspan(result.low, high, gid=_RANGE_NAME, **pale)
     if error > 0:
         panel.axhspan(mean - error, mean + error, color=color, alpha=0.07, linewidth=0)
 

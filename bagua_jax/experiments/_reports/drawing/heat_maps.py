@@ -17,6 +17,7 @@ from bagua_jax.experiments.config.messages import ConfigError
 _ROW_INCHES = 0.27
 _MARGIN_INCHES = 0.75  # of a map's title and horizontal axis
 _MOST_VALUES = 20
+_MOST_WIDE_CELLS = 3  # of a row, that have room for a range on one line
 
 
 class HeatMaps:
@@ -77,9 +78,12 @@ class HeatMaps:
         for name in names:
             x, y = ([*e.ticks].index(e.points.at[name, "x"]) for e in (across, up))
             mean, fault = across.points.loc[name, ["mean", "fault"]]
+            (result,) = across.estimates(across.points.loc[[name]])
             means[y, x] = mean
             is_dark = not fault and bool(norm(mean) > 0.5) == self._is_less_better
-            text = textwrap.fill(fault, 10) or effect_tables.short_text(across, mean)
+            text = textwrap.fill(fault, 10) or effect_tables.short_text(across, result)
+            if len(across.ticks) > _MOST_WIDE_CELLS:
+                text = text.replace(" to ", " to\n")
             details = map(figures.plain_text, across.table.details[name].values())
             text = "\n".join([text, *details])
             color = "white" if is_dark else "black"

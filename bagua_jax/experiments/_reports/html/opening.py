@@ -39,21 +39,23 @@ def sentences(
         place = "simulated workers" if settings["where"] == "simulate" else "workers"
         count = settings.get("workers", 1)
         return [f"On {count} {place}: {metric} {ends[best]}.", *warnings]
-    winners = [best]
+    gaps = table.behind_best(valid)
+    equals = best, *table.same_as(best, gaps)
+    winners = [name for name in valid if name in equals]
     mean = f" (mean of {len(runs)} seeds)"
     if len(runs) == 1:
-        winners = [name for name in valid if ends[name] == ends[best]]
+        winners = [x for x in valid if x in equals or ends[x] == ends[best]]
         mean = ""
     lines = [
         f"Of {len(table.settings)} settings, {_listed(table, winners)} ended with "
         f"the best {metric}, {ends[best]}{mean}."
     ]
-    if len(runs) > 1 and (gaps := table.behind_best(valid)):
+    gaps = {name: gap for name, gap in gaps.items() if not gap.is_same}
+    if len(runs) > 1 and gaps:
         name, gap = min(gaps.items(), key=lambda pair: abs(pair[1].mean))
         unit = " points" if table.factor else ""
         size = gap.text(table.metric, table.factor or 1)
         verdict = f"differs by {size}{unit} (95 % interval, seed by seed)"
-        verdict = "ended the same" if gap.is_same else verdict
         lines.append(f"The next, {_inline(table, name)}, {verdict}.")
     if unranked:
         lines.append(f"Not ranked, with only one seed: {_listed(table, unranked)}.")
@@ -74,15 +76,25 @@ def _costs(table: Standings, networks: Mapping[str, str]) -> list[str]:
         return lines
     has_server = traffic.has_server(table.runs)
     on_links = has_server or traffic.records_links(table.runs)
-    if fewest := _cheapest(leaders, "uplink+downlink" if on_links else "bytes"):
+    sent = "uplink+downlink" if on_links else "bytes"
+    if fewest := _cheapest(leaders, sent):
         lines.append(
             f"To a {words(table.metric, table.runs)} that "
             f"{'the others' if behind else 'all'} "
             f"reach ({_value(table, leaders.target)}), {fewest} sent the fewest bytes."
         )
-    if simulated.has_clock(table.runs) and (first := _cheapest(leaders, "predicted")):
-        target = _value(table, leaders.target)
-        lines.append(f"In simulated time, {first} reached {target} first.")
+    target = _value(table, leaders.target)
+    unranked = {"the bytes": _candidates(leaders, sent)}
+    if simulated.has_clock(table.runs):
+        unranked["the simulated times"] = _candidates(leaders, "predicted")
+        if first := _cheapest(leaders, "predicted"):
+            lines.append(f"In simulated time, {first} reached {target} first.")
+    lines += [
+        f"The evaluations are too far apart to rank {what} that "
+        f"{_listed(table, names)} needed to reach {target}; lower eval_every."
+        for what, names in unranked.items()
+        if names[1:]
+    ]
     fastest = {network: _cheapest(leaders, axis) for network, axis in networks.items()}
     wins = [f"{k} on {_joined(x)}" for k, x in seeds.by_value(fastest).items() if k]
     if wins and not has_server:  # the predictions are of exchanges between peers
@@ -92,15 +104,25 @@ def _costs(table: Standings, networks: Mapping[str, str]) -> list[str]:
     return lines
 
 
+def _candidates(table: Standings, axis: str) -> list[str]:
+    """Name the cheapest setting, and then those whose ranges overlap with its own.
+
+    The list is empty if some cost is unknown.
+    """
+    names = table.paying(table.settings, axis)
+    if len(names) < 2 or any(table.result(name, axis)[2] for name in names):
+        return []
+    best = table.best_of(names, table.column(axis))
+    return [best, *table.overlapping(best, names, table.column(axis))]
+
+
 def _cheapest(table: Standings, axis: str) -> str:
-    """List the cheapest setting and its equals; empty if some cost is unknown."""
-    results = {name: table.result(name, axis) for name in table.settings}
-    if any(fault for _, _, fault in results.values()):
+    """List the cheapest setting and its equals; empty if the records do not tell."""
+    candidates = _candidates(table, axis)
+    if len(candidates) != 1:
         return ""
-    least, _, _ = results[table.best_of(results, table.column(axis))]
-    return _listed(
-        table, [name for name, (mean, _, _) in results.items() if mean == least]
-    )
+    means = {name: table.result(name, axis)[0] for name in table.settings}
+    return _listed(table, [x for x in means if means[x] == means[candidates[0]]])
 
 
 def _value(table: Standings, value: float) -> str:

@@ -18,13 +18,19 @@ from bagua_jax import network
 from bagua_jax._internal.system import redaction
 from bagua_jax.experiments._config import secrets as _secrets
 from bagua_jax.experiments._config.names import is_own
-from bagua_jax.experiments._costs import peer_traffic, totals
+from bagua_jax.experiments._costs import peer_traffic, pooled, totals
 from bagua_jax.experiments._costs.finished_run import Total
 from bagua_jax.experiments._costs.links import in_words
 from bagua_jax.experiments._reports.drawing import colors
 from bagua_jax.experiments._reports.html import opening, page_curves
 from bagua_jax.experiments._reports.html.page_curves import is_plotted, rounded
-from bagua_jax.experiments._reports.quality import direction, metrics, percent, stalled
+from bagua_jax.experiments._reports.quality import (
+    direction,
+    metrics,
+    percent,
+    rounding,
+    stalled,
+)
 from bagua_jax.experiments._reports.quality.curves import (
     ended_above,
     seconds,
@@ -86,9 +92,8 @@ def write(
         ConfigError: if there is no such network.
     """
     most = max((late for run in runs for late in _staleness_counts(run)), default=0)
-    runs = traffic.on_same_nodes(
-        traffic.with_links_of_other_seeds(runs), network=between
-    )
+    runs = pooled.without_links(traffic.with_links_of_other_seeds(runs))
+    runs = traffic.on_same_nodes(runs, network=between)
     tasks = by_task(runs)
     shown = []
     swept = []
@@ -137,9 +142,11 @@ def write(
         if links := _links_table(groups):
             parts["links"] += heading + links
         parts["settings"] += heading + _settings_tables(groups)
-        parts["environment"] += heading + "".join(
+        parts["environment"] += spoken(heading) + "".join(
             map(_environment_section, groups, groups.values())
         )
+    for name in "summary", "table", "links", "settings":
+        parts[name] = spoken(parts[name])
     parts |= {
         "title": html.escape(experiments_of(runs)),
         **{x: rounds.worded(x, runs) for x in ("step", "steps", "optimizer steps")},
@@ -372,6 +379,7 @@ def _opening(table: Standings, between: str) -> str:
         if lines:
             text += _html_paragraph([f"With {condition}:"] * bool(condition) + lines)
     notes = fairness.other_data(table.runs) + fairness.notes(table) + tuned.edges()
+    notes += fairness.unnamed(table) + rounding.notes(table.runs, table.metric)
     if len(table.settings) > 1 and not direction.is_obvious(table.metric):
         name = words(table.metric, table.runs)
         rule = f"Ranked by {name}; {direction.said(table.metric)}."
@@ -482,7 +490,7 @@ def _links_table(groups: Mapping[str, Sequence[Finished]]) -> str:
     rows = ""
     for name, runs in groups.items():
         if parts := totals.link_parts(runs[0]):
-            if runs[1:] and traffic.records_links(runs):  # seeds differ in their bytes
+            if any(totals.link_parts(run) != parts for run in runs):
                 name += f", seed {runs[0].run.seed}"
             links = (
                 in_words(_named_parts(parts.get(link), runs[0]))
@@ -570,7 +578,7 @@ def _environment_section(name: str, runs: Sequence[Finished]) -> str:
     others = ", ".join(str(run.settings["seed"]) for run in runs[1:])
     seeds = f" Other runs: <code>--seed</code> {others}." if others else ""
     return (
-        f"<details><summary>{html.escape(name)}</summary>"
+        f"<details><summary>{html.escape(spoken(name))}</summary>"
         f"<p>Command: {made}. To repeat it, save the config below: <code>bagua-jax "
         f"{verb} config.yaml</code>.{seeds}</p><pre>{config}</pre>"
         f"<div class=scroll><table>{table}</table></div></details>"

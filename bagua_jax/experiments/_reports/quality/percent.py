@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterable
 
-from bagua_jax.experiments._reports.settings.seeds import written
+from bagua_jax.experiments._reports.quality import digits
 from bagua_jax.experiments._store import series, undefined
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -43,11 +43,13 @@ def mean_text(
     error: float = math.nan,
     decimals: int | None = None,
 ) -> str:
-    """Format a mean over seeds with its standard error.
+    """Format a mean with its standard error; without one, to some ``decimals``.
 
     >>> mean_text(100, 0.97123, 0.0021), mean_text(None, 0.5)
     ('97.12 ± 0.21%', '0.5')
     """
-    if factor:
-        return written(factor * mean, factor * error, decimals) + "%"
-    return written(mean, error, decimals)
+    sign = "%" if factor else ""
+    mean, error = (factor or 1) * mean, (factor or 1) * error
+    if decimals is None or digits.is_known(mean, error):
+        return digits.written(mean, error) + sign
+    return f"{mean:,.{decimals}f}{sign}"

@@ -11,6 +11,7 @@ from bagua_jax.experiments.runs.finished import Finished
 
 _KEPT_SHARE = 0.1  # of the best progress; a run that keeps less has collapsed
 _BY_CHANCE = 0.05  # share of the distance to 100 % that an untrained model may gain
+_ZERO = 1e-9  # a first gap below this share of the largest one is a rounding error
 _MOST_NAMED = 3
 
 
@@ -59,6 +60,8 @@ def without_progress(run: Finished, metric: str) -> str:
     _, values = series.curve(run.metrics, metric)
     if len(values) < 2 or run.summary.get("diverged"):
         return ""
+    if direction.sign(metric) < 0 and abs(values[0]) <= _ZERO * abs(values).max():
+        return ""  # it began at the optimum
     if metric == "train/loss":  # batches are noisy
         values = np.array([values[0], values[1:][-10:].mean()])
     gains = direction.sign(metric) * (values - values[0])

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from bagua_jax.experiments._reports.results import pipeline
+from bagua_jax.experiments._reports.results.estimates import Estimate
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.settings.grid import LENGTHS, is_within
@@ -105,8 +106,9 @@ def joined(
 
     The gain is the baseline's mean cost over the point's. Its error is that of
     ``(baseline - gain * cost) / mean cost``, in which equal seeds are paired. All three
-    are missing if no baseline fits, or if it costs nothing. ``cost`` and ``cost_error``
-    repeat the mean.
+    are missing if no baseline fits, or if it costs nothing. So are ``gain_low`` and
+    ``gain_high``, the range that the costs' ranges allow. ``cost``, ``cost_error``,
+    ``cost_low`` and ``cost_high`` repeat the point.
     """
     import pandas
 
@@ -117,10 +119,12 @@ def joined(
     ]
     means = points["mean"].to_numpy()
     at = points["x"].to_numpy() if baseline.shares_x else np.nan
-    rows = pandas.DataFrame({"key": keys, "x": at, "mean": means}).reset_index()
+    columns = {"key": keys, "x": at, "mean": means, "low": points["low"].to_numpy()}
+    rows = pandas.DataFrame(columns).reset_index()
     bases = rows.loc[points.index.isin([*baseline.settings]) & (means > 0)]
     pairs = rows.merge(bases, on="key", suffixes=("", "_base"))
     pairs = pairs.loc[pairs["x_base"].isna() | (pairs["x_base"] == pairs["x"])]
+    least = pairs.groupby("index")["low_base"].min()  # any of them may be the cheapest
     pairs = pairs.sort_values("mean_base", kind="stable").drop_duplicates("index")
     point, base = pairs.loc[pairs["mean"] > 0, ["index", "index_base"]].to_numpy().T
 
@@ -132,5 +136,12 @@ def joined(
     errors[point] = np.linalg.norm(residuals, axis=1) / means[point]
     names = np.full(len(points), None)
     names[point] = points.index[base]
-    points = points.assign(cost=means, cost_error=points["error"].to_numpy())
-    return points.assign(baseline=names, gain=gains, gain_error=errors)
+    costs = [*map(Estimate.of, points.to_dict("records"))]
+    lows, highs = gains.copy(), gains.copy()
+    for own, other in zip(point, base, strict=True):
+        if own != other:
+            gain = costs[other]._replace(low=least[own]).over(costs[own])
+            lows[own], highs[own] = gain.low, gain.high
+    repeated = {f"cost_{x}": points[x].to_numpy() for x in ("error", "low", "high")}
+    points = points.assign(cost=means, **repeated, baseline=names)
+    return points.assign(gain=gains, gain_error=errors, gain_low=lows, gain_high=highs)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from bagua_jax.experiments._reports.results import baselines, ranking
 from bagua_jax.experiments._reports.results.baselines import Baseline
 from bagua_jax.experiments._reports.results.effects import Effect
+from bagua_jax.experiments._reports.results.estimates import Estimate
 from bagua_jax.experiments._reports.settings.grid import ALGORITHM, TRAFFIC, is_within
 from bagua_jax.experiments._reports.time_and_bytes import costs
 
@@ -23,38 +24,66 @@ class Contrasts:
     effect: Effect
 
     @functools.cached_property
+    def _contests(self) -> list[dict[str, tuple[int, Estimate]]]:
+        """The points that are ranked against each other, by name, with their rows."""
+        effect = self.effect
+        has_columns = effect.field not in TRAFFIC and (
+            not effect.field or effect.points.dropna(subset="x")["line"].nunique() > 1
+        )
+        contests: dict[str, dict[str, tuple[int, Estimate]]] = {}
+        places = effect.points["x"].items()
+        for (name, x), point in zip(places, enumerate(effect.estimates()), strict=True):
+            key = repr((effect.table.conditions[str(name)], has_columns and x))
+            contests.setdefault(key, {})[str(name)] = point
+        return [*contests.values()]
+
+    @functools.cached_property
+    def _winners(self) -> list[list[int] | None]:
+        """The best rows of each contest; ``None`` if their ranges do not tell."""
+        winners = []
+        for contest in self._contests:
+            names = self._best_of({name: x for name, (_, x) in contest.items()})
+            winners.append(names and [contest[name][0] for name in names])
+        return winners
+
+    @functools.cached_property
     def wins(self) -> list[bool]:
         """Whether each point is the best of its condition and value, or of one line."""
-        table = self.effect.table
-        has_columns = self.effect.field not in TRAFFIC and (
-            not self.effect.field
-            or self.effect.points.dropna(subset="x")["line"].nunique() > 1
-        )
-        contests: dict[str, dict[str, float]] = {}
-        places = []
-        for name, x, mean in self.effect.points[["x", "mean"]].itertuples():
-            key = repr((table.conditions[name], has_columns and x))
-            contests.setdefault(key, {})[name] = mean
-            places.append((key, name))
-        winners = {key: self._best_of(means) for key, means in contests.items()}
-        return [name in winners[key] for key, name in places]
+        rows = {row for of_contest in self._winners for row in of_contest or ()}
+        return [row in rows for row in range(len(self.effect.points))]
 
-    def _best_of(self, means: Mapping[str, float]) -> list[str]:
+    @property
+    def is_undecided(self) -> bool:
+        """Whether some contest has no winner, because its ranges overlap."""
+        return None in self._winners
+
+    def _best_of(self, results: Mapping[str, Estimate]) -> list[str] | None:
         """Name the settings with the best result, unless all have it."""
-        valid = [name for name, mean in means.items() if math.isfinite(mean)]
         effect = self.effect
         table = effect.table
-        if not valid or not (table.question.is_goal or effect.cost):
+        if effect.cost in costs.AXES:
+            results = {x: results[x] for x in table.paying(results, effect.cost)}
+        means = {k: x.mean for k, x in results.items() if math.isfinite(x.mean)}
+        if not means or not (table.question.is_goal or effect.cost):
             return []
         has_target = table.question.until is not None and effect.quantity in costs.AXES
         if not effect.cost or (has_target and effect.field):
-            best = table.best_of(valid, table.column(effect.cost))
+            best = table.best_of(means, table.column(effect.cost))
         else:
-            best = max(valid, key=lambda name: self.effect.sign * means[name])
+            best = max(means, key=lambda name: effect.sign * means[name])
         if not best:
             return []
-        tied = [name for name in valid if ranking.are_same(means[name], means[best])]
-        return tied if len(tied) < len(means) else []
+        if has_target and table.is_target_rounded and len(results) > 1:
+            return None
+        if any(results[best].overlaps(results[name]) for name in means if name != best):
+            return None
+        tied = [
+            name
+            for name in means
+            if ranking.are_same(means[name], means[best])
+            or (not effect.cost and table.difference(name, best).is_same)
+        ]
+        return tied if len(tied) < len(results) else []
 
     @functools.cached_property
     def _is_along_lines(self) -> bool:
@@ -110,9 +139,8 @@ class Contrasts:
             fault or ("no reference" if math.isnan(gain) else "")
             for fault, gain in zip(points["fault"], points["gain"], strict=True)
         ]
-        points = points.assign(
-            mean=points["gain"], error=points["gain_error"], fault=faults
-        )
+        columns = {x: points[f"gain_{x}"] for x in ("error", "low", "high")}
+        points = points.assign(mean=points["gain"], fault=faults, **columns)
         return dataclasses.replace(
             self.effect,
             points=points,

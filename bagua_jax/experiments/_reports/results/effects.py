@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from bagua_jax.experiments._reports.quality import direction, percent
 from bagua_jax.experiments._reports.quality.curves import words
+from bagua_jax.experiments._reports.results.estimates import Estimate
 from bagua_jax.experiments._reports.results.standings import (
     MOST_LINES,
     Parts,
@@ -81,6 +82,11 @@ class Effect:
     def lines(self) -> dict[str, "pandas.DataFrame"]:
         """The points of each line."""
         return {str(k): rows for k, rows in self.points.groupby("line", sort=False)}
+
+    def estimates(self, rows: "pandas.DataFrame | None" = None) -> list[Estimate]:
+        """Return the result of each point, or of some rows of the points."""
+        records = (self.points if rows is None else rows).to_dict("records")
+        return [Estimate.of(x, is_gain=bool(self.relative_to)) for x in records]
 
     @property
     def labels(self) -> dict[str, str]:

@@ -5,6 +5,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 
 from bagua_jax.experiments._costs import totals
+from bagua_jax.experiments._reports.quality import digits
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments.runs.finished import Finished
@@ -45,6 +46,11 @@ def notes(table: Standings) -> list[str]:
     """Return the sentence of :func:`of`, if there is one."""
     doubt = of(table)
     return [doubt.text] if doubt else []
+
+
+def unnamed(table: Standings) -> list[str]:
+    """Say in what the settings differ, if their names do not."""
+    return seeds.unnamed([runs[0] for runs in table.groups.values()])
 
 
 def other_data(runs: Sequence[Finished]) -> list[str]:
@@ -91,7 +97,7 @@ def _gap(
     ratio = means[most] / means[least]
     if ratio <= _GREAT * (1 + 1e-9):
         return ""
-    return f"{most} had {seeds.written(float(f'{ratio:.2g}'))} times {what} of {least}"
+    return f"{most} had {digits.written(float(f'{ratio:.2g}'))} times {what} of {least}"
 
 
 def _sentence(gap: str, cure: str) -> str:

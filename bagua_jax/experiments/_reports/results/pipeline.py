@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
+from bagua_jax.experiments._reports.results.estimates import Estimate
 from bagua_jax.experiments._reports.settings.question import Question
 from bagua_jax.experiments._reports.time_and_bytes import costs
 from bagua_jax.experiments._store import undefined
@@ -38,6 +39,10 @@ def to_target(axis: str) -> str:
     return axis + _TO_TARGET
 
 
+def _bounds_of(column: str) -> tuple[str, str]:
+    return f"least {column}", f"most {column}"
+
+
 @dataclasses.dataclass(frozen=True)
 class Pipeline:
     """The tables of some settings, each made when it is first needed."""
@@ -46,6 +51,7 @@ class Pipeline:
     question: Question
     _points: dict[str, "pandas.DataFrame"] = dataclasses.field(default_factory=dict)
     _rows: dict[str, dict[str, _Point]] = dataclasses.field(default_factory=dict)
+    _estimates: dict[str, dict[str, Estimate]] = dataclasses.field(default_factory=dict)
 
     @functools.cached_property
     def _members(self) -> list[tuple[str, Finished, dict[str, costs.Axis]]]:
@@ -84,8 +90,8 @@ class Pipeline:
         """A row for each run, with its ``setting``, ``seed`` and ``diverged``.
 
         Its numbers are :data:`FINAL`, :data:`SCORE`, the ``start`` and ``end`` of its
-        curve, the steps ``first_evaluation`` and ``arrival`` at the target, its costs
-        and paces. A run that has diverged has none of them.
+        curve, the step ``arrival`` at the target, its costs with their bounds, and its
+        paces. A run that has diverged has none of them.
         """
         import pandas
 
@@ -93,10 +99,7 @@ class Pipeline:
         is_stated = self.question.until is not None
         values = rows["value"].to_numpy()
         hits = costs.reaches(values, self.question.metric, self.target, is_stated)
-        marks = rows.assign(
-            first_evaluation=np.where(rows["step"] > 0, rows["step"], np.nan),
-            arrival=np.where(hits, rows["step"], np.nan),
-        ).groupby("run")
+        marks = rows.assign(arrival=np.where(hits, rows["step"], np.nan)).groupby("run")
         firsts = marks.first().assign(end=marks["value"].last())
         firsts = firsts.rename(columns={"value": "start"}).drop(columns="step")
         firsts = firsts.reindex(range(len(self._members))).to_dict("records")
@@ -130,7 +133,23 @@ class Pipeline:
             | {axis: total / units for axis, total in totals.items()}
             | {to_target(axis): float(cost) for axis, (_, cost) in spent.items()}
             | costs.paces(run, totals)
+            | self._bounds(run, axes, arrival)
         )
+
+    def _bounds(
+        self, run: Finished, axes: Mapping[str, costs.Axis], arrival: float
+    ) -> dict[str, float]:
+        """Return the range of each cost; one per step, round or epoch needs none."""
+        earliest = costs.earliest(run, self.question.metric, arrival)
+        end = math.nan if self.question.per else run.summary.get("steps", math.nan)
+        bounds = {}
+        for axis in axes:
+            spans = {to_target(axis): (earliest, arrival), axis: (end, end)}
+            for column, (first, last) in spans.items():
+                if not math.isnan(last):
+                    ends = costs.bounds(run, axes, axis, first, last)
+                    bounds.update(zip(_bounds_of(column), ends, strict=True))
+        return bounds
 
     @functools.cached_property
     def counts(self) -> "pandas.DataFrame":
@@ -148,7 +167,8 @@ class Pipeline:
             The ``mean``, its ``error``, and the ``fault`` if there is no mean. A single
             seed without the number leaves none, because the mean of the others would
             flatter a setting. ``by_seed`` has arrays with a place for every seed of any
-            setting, for paired comparisons.
+            setting, for paired comparisons. ``low`` and ``high`` are the range that
+            the records allow for the mean.
         """
         if column not in self._points:
             self._points[column] = self._averaged(column)
@@ -157,22 +177,35 @@ class Pipeline:
     def point(self, name: str, column: str) -> _Point:
         """Return one row of :meth:`points`; a DataFrame's own look-up is slow."""
         if column not in self._rows:
-            rows = self.points(column).itertuples(index=False, name=None)
+            points = self.points(column)[["mean", "error", "fault", "by_seed"]]
+            rows = points.itertuples(index=False, name=None)
             self._rows[column] = dict(zip(self.settings, rows, strict=True))
         return self._rows[column][name]
 
-    def _averaged(self, column: str) -> "pandas.DataFrame":
-        import pandas
+    def estimates(self, column: str) -> dict[str, Estimate]:
+        """Return the mean, the error and the range of each row of :meth:`points`."""
+        if column not in self._estimates:
+            rows = self.points(column).to_dict("index")
+            self._estimates[column] = {str(k): Estimate.of(x) for k, x in rows.items()}
+        return self._estimates[column]
 
+    def _by_seed(self, column: str) -> np.ndarray:
+        """Return [settings, seeds]; a setting's row is NaN if a run has no number."""
         runs = self.runs
         rows, _ = runs["setting"].factorize()
         places, seeds = runs["seed"].factorize()
         values = np.full((len(self.settings), len(seeds)), np.nan)
         values[rows, places] = runs.get(column, np.nan)
-        is_whole = np.ones(len(values), bool)
-        is_whole[rows[np.isnan(values[rows, places])]] = False
-        values[~is_whole] = np.nan
+        values[rows[np.isnan(values[rows, places])]] = np.nan
+        return values
+
+    def _averaged(self, column: str) -> "pandas.DataFrame":
+        import pandas
+
+        values = self._by_seed(column)
+        is_whole = ~np.isnan(values).all(1)
         means, deviations = spread(values, self.question.has_deviations)
+        low, high = (spread(self._by_seed(x), False)[0] for x in _bounds_of(column))
         counts = self.counts.to_numpy().tolist()
         columns = {
             "mean": means,
@@ -182,6 +215,8 @@ class Pipeline:
                 for has_mean, count in zip(is_whole, counts, strict=True)
             ],
             "by_seed": [*values],
+            "low": np.fmin(low, means),
+            "high": np.fmax(high, means),
         }
         return pandas.DataFrame(columns, [*self.settings])
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from bagua_jax.experiments._reports.quality import percent
+from bagua_jax.experiments._reports.quality import digits, percent
 from bagua_jax.experiments._reports.settings.seeds import over_seeds
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -46,9 +46,23 @@ class Difference(NamedTuple):
         mean, margin = scale * self.mean, scale * self.margin
         if not margin > 1e-3 * abs(mean):
             return f"{mean:+.3g}"
-        digits = 1 - math.floor(math.log10(margin))
-        form = f"+.{max(0, digits)}f" if digits <= 5 else "+.1e"
-        return f"{mean:{form}} [{mean - margin:{form}}, {mean + margin:{form}}]"
+        numbers = mean, mean - margin, mean + margin
+        return "{} [{}, {}]".format(*(digits.up_to(x, margin, "+") for x in numbers))
+
+    @property
+    def is_tie(self) -> bool:
+        """Whether the interval includes 0; single runs tie only if they are the same.
+
+        >>> difference({0: 70, 1: 80, 2: 90}, {0: 71, 1: 81.1, 2: 91}).is_tie
+        False
+        >>> difference({0: 70, 1: 80, 2: 90}, {0: 73, 1: 78, 2: 92}).is_tie
+        True
+        """
+        return self.is_same or abs(self.mean) <= self.margin
+
+
+SAME = Difference(0.0, 0.0, True)
+"""The difference of results that differ only by rounding."""
 
 
 def by_seed(runs: Sequence[Finished], metric: str) -> dict[int, float]:
@@ -79,26 +93,13 @@ def difference(first: Mapping[int, float], second: Mapping[int, float]) -> Diffe
         )
         gap, error, pairs = means[0] - means[1], math.hypot(*errors), [means]
         count = min(len(first), len(second))
-    is_same = all(are_same(a, b) for a, b in pairs) and (len(pairs) > 1 or count < 2)
+    if all(are_same(a, b) for a, b in pairs) and (len(pairs) > 1 or count < 2):
+        return SAME
     if count < 2:
-        return Difference(gap, math.nan, is_same)
+        return Difference(gap, math.nan, False)
     from scipy.special import stdtrit  # slow to import, and most runs have one seed
 
-    return Difference(gap, float(stdtrit(count - 1, 0.975)) * error, is_same)
-
-
-def is_tie(first: Mapping[int, float], second: Mapping[int, float]) -> bool:
-    """Return whether the interval of a :func:`difference` includes 0.
-
-    Single runs tie only if they are equal.
-
-    >>> is_tie({0: 70, 1: 80, 2: 90}, {0: 71, 1: 81.1, 2: 91})
-    False
-    >>> is_tie({0: 70, 1: 80, 2: 90}, {0: 73, 1: 78, 2: 92})
-    True
-    """
-    found = difference(first, second)
-    return found.is_same or abs(found.mean) <= found.margin
+    return Difference(gap, float(stdtrit(count - 1, 0.975)) * error, False)
 
 
 def of_seeds(values: np.ndarray) -> dict[int, float]:
@@ -136,8 +137,3 @@ def _by_means(merits: np.ndarray, rows: list[int], shared: int) -> list[int]:
     if (is_common := is_known[rows].all(0)).sum() >= shared:
         is_known &= is_common
     return sorted(rows, key=lambda row: -fmean(merits[row, is_known[row]]))
-
-
-def are_all_same(finals: Sequence[Mapping[int, float]]) -> bool:
-    """Return whether no setting diverged, and all differ only by rounding."""
-    return all(finals) and all(difference(finals[0], x).is_same for x in finals[1:])

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from bagua_jax.experiments._costs import totals
-from bagua_jax.experiments._reports.quality import direction, percent
+from bagua_jax.experiments._reports.quality import direction, percent, rounding
 from bagua_jax.experiments._reports.results import ranking
 from bagua_jax.experiments._reports.results.pipeline import (
     FINAL,
@@ -194,6 +194,8 @@ class Standings:
         labels = [
             x.label for x in runs if x.label == self.question.firsts.get(ALGORITHM)
         ]
+        if (cost := self.question.cost) in ("bytes", *totals.LINKS):
+            runs = [x for x in runs if totals.at_end(x, cost) != 0]  # no gain over 0
         for name in _BASELINES:
             labels += [x.label for x in runs if x.label.lower() == name]
             labels += [
@@ -211,13 +213,11 @@ class Standings:
         """Whether gains are between the settings of one algorithm."""
         return len({self.grid.labels[name] for name in self.settings}) == 1
 
-    @property
-    def is_reached_at_once(self) -> bool:
-        """Whether a run has the target at its first evaluation after step 1."""
-        runs = self.pipeline.runs
-        return any(
-            (runs["arrival"] > 1) & (runs["arrival"] == runs["first_evaluation"])
-        )
+    @functools.cached_property
+    def is_target_rounded(self) -> bool:
+        """Whether rounding errors decide who reaches ``until``, and when."""
+        until = self.question.until
+        return until is not None and rounding.decides(until, self.runs, self.metric)
 
     @property
     def is_reached_inside_a_round(self) -> bool:
@@ -245,6 +245,8 @@ class Standings:
             return None
         close = [name for name in names if ends[name] >= best - _FAR_BEHIND * progress]
         target = sign * float(np.nanmin(sign * self._by_seed(close, "end")))
+        runs = [run for name in close for run in self.groups[name]]
+        target = rounding.reachable(target, runs, self.metric)
         question = dataclasses.replace(self.question, until=target)
         return self.asked({x: self.settings[x] for x in close}, self.grid, question)
 
@@ -282,6 +284,18 @@ class Standings:
             return ""
         return next((names[k] for k in rule(sign * self._by_seed(names, column))), "")
 
+    def paying(self, names: Iterable[str], axis: str) -> list[str]:
+        """Leave out the settings whose whole runs cost nothing; they win nothing."""
+        return [name for name in names if self.pipeline.point(name, axis)[0] != 0]
+
+    def overlapping(self, best: str, names: Iterable[str], column: str) -> list[str]:
+        """Name the other settings that may cost less than the cheapest, or more."""
+        spent = self.pipeline.estimates(column)
+        others = [name for name in names if name != best]
+        if self.is_target_rounded:
+            return others
+        return [name for name in others if spent[name].overlaps(spent[best])]
+
     def unranked(self, names: Sequence[str]) -> list[str]:
         """Return the single runs among some settings, if others have several seeds."""
         pairs = zip(names, ranking.are_ranked(self._by_seed(names, FINAL)), strict=True)
@@ -291,12 +305,30 @@ class Standings:
         """Return the final values of some settings, for ``ranking.difference``."""
         return [*map(ranking.of_seeds, self._by_seed(names, column))]
 
+    def difference(
+        self, first: str, second: str, column: str = FINAL
+    ) -> ranking.Difference:
+        """Compare the ends of two settings that have a :data:`FINAL` or a score."""
+        metric = (column == SCORE and self.question.tuned_by) or self.metric
+        if rounding.hides_differences(self.groups[first] + self.groups[second], metric):
+            return ranking.SAME
+        return ranking.difference(*self.finals(first, second, column=column))
+
+    def same_as(
+        self, best: str, names: Iterable[str], column: str = FINAL
+    ) -> list[str]:
+        """Name the other settings whose ends differ from one only by rounding."""
+        others = (
+            x for x in names if x != best and not self.pipeline.point(x, column)[2]
+        )
+        return [x for x in others if self.difference(x, best, column).is_same]
+
     def behind_best(self, names: Sequence[str]) -> dict[str, ranking.Difference]:
         """Return the difference of each ranked setting from the best of these."""
         best = self.best_of(names)
         left_out = best, *self.unranked(names)
         return {
-            name: ranking.difference(*self.finals(name, best))
+            name: self.difference(name, best)
             for name in names
             if best and name not in left_out and not self.result(name)[2]
         }
@@ -313,11 +345,20 @@ class Standings:
             {key for condition in self.conditions.values() for key in condition}
         )
 
+    @functools.cached_property
+    def _nameable(self) -> dict[str, set[str]]:
+        """The keys of each setting's problem that its name may have."""
+        unlike = seeds.unlike_problems(self.groups)
+        problems = [unlike[name] | self.conditions[name] for name in self.settings]
+        firsts = [runs[0] for runs in self.groups.values()]
+        return dict(zip(self.settings, seeds.nameable(firsts, problems), strict=True))
+
     def describe(
         self, name: str, problem: Iterable[str], shown: Iterable[str]
     ) -> Parts:
         """Name a setting by its label, some keys of its condition, and some fields."""
-        parts = {key: seeds.said(key, self.conditions[name][key]) for key in problem}
+        keys = (key for key in problem if key in self._nameable[name])
+        parts = {key: seeds.said(key, self.conditions[name][key]) for key in keys}
         for field in shown:
             if not any(is_within(field, key) for key in parts):
                 parts[field] = self.grid.said(name, field)
@@ -339,7 +380,7 @@ class Standings:
             name: {
                 key: seeds.said(key, value)
                 for key, value in problem.items()
-                if key not in self.problem_keys
+                if key not in self.problem_keys and key in self._nameable[name]
             }
             for name, problem in seeds.unlike_problems(self.groups).items()
         }
@@ -404,6 +445,27 @@ class Standings:
         return {*self.chosen.values()}
 
     @functools.cached_property
+    def undecided(self) -> list[str]:
+        """The contenders of which another setting may be cheaper than the chosen."""
+        if not self.question.is_tuned_by_cost:
+            return []
+        column = to_target(self.question.cost)
+        return [
+            contender
+            for contender, best in self.chosen.items()
+            if self.overlapping(best, self.rivals[contender], column)
+        ]
+
+    def is_chosen_by_rounding(self, contender: str) -> bool:
+        """Return whether a contender's best end is one of several rounding errors."""
+        best = self.chosen[contender]
+        metric = self.question.tuned_by or self.metric
+        if self.question.is_tuned_by_cost:
+            return False
+        is_rounded = rounding.level(self.groups[best], metric) > 0
+        return is_rounded and bool(self.same_as(best, self.rivals[contender], SCORE))
+
+    @functools.cached_property
     def tuned(self) -> list[str]:
         """The fields among whose values the best settings were chosen."""
         return [x for x in self.grid.swept if self.grid.varies(x, self.rivals.values())]
@@ -438,17 +500,39 @@ class Standings:
         ]
 
     def winners(self, axis: str = "") -> set[str]:
-        """Return the settings that get a star: by their cost, or else by their end."""
-        if not axis:
-            return {*map(self.best_of, self.contests_of_means)} - {""}
-        contests = (names for names in self.contests.values() if len(names) > 1)
-        return {self.best_of(names, to_target(axis)) for names in contests} - {""}
+        """Return the settings that get a star: by their cost, or else by their end.
+
+        Settings that end the same share it, unless they are all. Of costs whose ranges
+        overlap, none gets it.
+        """
+        if axis:
+            return {x for x, is_clear in self.cheapest(axis).items() if is_clear}
+        winners = set()
+        for names in self.contests_of_means:
+            if best := self.best_of(names):
+                equals = {best, *self.same_as(best, self.behind_best(names))}
+                winners |= equals if len(equals) < len(names) else set()
+        return winners
+
+    def cheapest(self, axis: str) -> dict[str, bool]:
+        """Return the cheapest setting of each contest, and whether the ranges agree."""
+        column = to_target(axis)
+        contests = (self.paying(names, axis) for names in self.contests.values())
+        return {
+            best: not self.overlapping(best, names, column)
+            for names in contests
+            if len(names) > 1 and (best := self.best_of(names, column))
+        }
 
     @functools.cached_property
     def differences(self) -> dict[str, ranking.Difference]:
         """The difference of each ranked setting from the winner of its contest."""
-        contests = map(self.behind_best, self.contests_of_means)
-        return {name: gap for gaps in contests for name, gap in gaps.items()}
+        differences = {}
+        for names in self.contests_of_means:
+            differences |= (gaps := self.behind_best(names))
+            if ranking.SAME in gaps.values():
+                differences[self.best_of(names)] = ranking.SAME
+        return differences
 
     def with_subjects(self) -> "Standings":
         """Show the swept fields other than learning rates, while their lines fit."""
@@ -468,13 +552,13 @@ class Standings:
     def edges(self) -> list[str]:
         """Say whose best learning rate is the largest or the smallest one tried.
 
-        Contenders whose settings all tie are left out, as at an accuracy of 100%.
+        Contenders whose settings all tie are left out, as at an accuracy of 100%. So
+        are those whose best setting the records do not tell.
         """
         at_edge: dict[tuple[str, str, str], list[str]] = {}
         for contender, best in self.chosen.items():
             names = self.rivals[contender]
-            is_tie = ranking.are_all_same(self.finals(*names, column=SCORE))
-            if len(names) == 1 or (is_tie and not self.question.is_tuned_by_cost):
+            if len(names) == 1 or self._is_tie(contender):
                 continue
             for rate, field in self.grid.rates(best).items():
                 if end := self._end_of_grid(best, names, rate):
@@ -487,6 +571,13 @@ class Standings:
             f"{end}er one may be better."
             for (title, shown, end), who in at_edge.items()
         ]
+
+    def _is_tie(self, contender: str) -> bool:
+        if self.question.is_tuned_by_cost:
+            return contender in self.undecided
+        names = self.rivals[contender]
+        equals = self.same_as(self.chosen[contender], names, SCORE)
+        return len(equals) == len(names) - 1 or self.is_chosen_by_rounding(contender)
 
     def _owners(self, contenders: Sequence[str]) -> str:
         """Begin a sentence about some contenders; a label stands for all of its own."""

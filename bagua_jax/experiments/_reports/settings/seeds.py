@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from bagua_jax.experiments._config import Conditions
+from bagua_jax.experiments._config import AlgorithmConfig, Conditions
 from bagua_jax.experiments._config.fields import having
 from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments.runs import _fields
@@ -48,11 +48,11 @@ def experiments_of(runs: Sequence[Finished]) -> str:
 def grouped(runs: Sequence[Finished]) -> dict[str, list[Finished]]:
     """Group runs that differ only in their seed, and name each group.
 
-    A name has the label and the settings that differ between runs, such as ``bytegrad,
-    steps 100``. If two groups would have the same name, further differences are added:
-    first of the optimizer and the algorithm, then the folder. Two runs with equal
-    settings and equal seeds belong to two groups. If only one of them is part of a
-    sweep, the later one in ``runs`` is dropped as a duplicate.
+    A name has the label and the settings that :func:`nameable` allows, such as
+    ``bytegrad, steps 100``. If two groups would have the same name, further differences
+    are added: first of the optimizer and the algorithm, then the folder. Two runs with
+    equal settings and equal seeds belong to two groups. If only one of them is part of
+    a sweep, the later one in ``runs`` is dropped as a duplicate.
 
     Returns:
         The runs of each group, by name. Labels keep the order of their first runs;
@@ -135,6 +135,68 @@ def differences(settings: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     ):
         changing.remove(rates[0])  # it follows the optimizer's
     return [{k: own[k] for k in changing if k in own} for own in settings]
+
+
+def nameable(
+    runs: Sequence[Finished], settings: Sequence[Mapping[str, Any]]
+) -> list[set[str]]:
+    """Return the keys of each run's settings that its name may have.
+
+    A label that the user has written is the row's name. It gets only the fields that
+    vary for some label. An algorithm's name does not say how it was run, so such rows
+    also get the fields in which they differ from each other.
+    """
+    by_label: dict[str, list[Mapping[str, Any]]] = {}
+    for run, own in zip(runs, settings, strict=True):
+        by_label.setdefault(run.label, []).append(own)
+    swept = set().union(*(x for own in by_label.values() for x in differences(own)))
+    are_named = [*map(_has_own_label, runs)]
+    plain = [x for x, is_named in zip(settings, are_named, strict=True) if not is_named]
+    unlike = set().union(*differences(plain))
+    return [
+        swept if is_named else swept | (unlike - _implied(run))
+        for run, is_named in zip(runs, are_named, strict=True)
+    ]
+
+
+def _has_own_label(run: Finished) -> bool:
+    if run.run is None:
+        return False
+    # A centralized all-reduce may be stored as local_sgd.
+    defaults = AlgorithmConfig(run.run.algorithm.name).label, BASELINE
+    return not any(f"{run.label}-".startswith(f"{label}-") for label in defaults)
+
+
+def _implied(run: Finished) -> set[str]:
+    """Return the keys that a centralized baseline gets without the user's asking."""
+    settings = run.settings
+    is_kept = (
+        settings.get("workers") == 1 and settings.get("client_optimizer") == "keep"
+    )
+    return {"client_optimizer"} if is_kept else set()
+
+
+def unnamed(runs: Sequence[Finished]) -> list[str]:
+    """Return a sentence on the differences that the names of some settings omit.
+
+    ``runs`` has one run of each setting.
+    """
+    runs = [run for run in runs if run.run]
+    settings = _for_names(runs)
+    has_optimizers = len({own.get("optimizer.name") for own in settings} - {None}) > 1
+    labels: dict[str, dict[str, None]] = {}
+    parts = zip(runs, differences(settings), nameable(runs, settings), strict=True)
+    for run, differing, named in parts:
+        omitted = [
+            str(value) if key == "optimizer.name" else said(key, value)
+            for key, value in differing.items()
+            if (key == "optimizer.name" and has_optimizers) or _NAME_KEY_FILTERS[0](key)
+            if key not in named | _implied(run)
+        ]
+        if omitted:
+            labels.setdefault(", ".join(omitted), {})[run.label] = None
+    listed = "; ".join(f"{text} for {', '.join(x)}" for text, x in labels.items())
+    return [f"The runs differ: {listed}."] if labels else []
 
 
 _TUNED = "algorithm", "optimizer", *having(Conditions, "tuned")
@@ -247,27 +309,35 @@ They are applied in order. A later filter is used only if some names are still e
 """
 
 
-def _distinct_names(runs: Sequence[Finished]) -> list[str]:
+def _for_names(runs: Sequence[Finished]) -> list[dict[str, Any]]:
+    """Return the settings and the place of each run, without lengths that follow."""
     settings = []
     for run in runs:
         place = str(run.folder.parent), run.folder.name
         settings.append(used_settings(run) | dict(zip(_PATH_KEYS, place, strict=True)))
     if all(own.get("rounds") for own in settings):  # steps follow from local_steps
         settings = [{k: x for k, x in own.items() if k != "steps"} for own in settings]
+    _drop_common_lengths(settings, [run.label for run in runs])
+    return settings
+
+
+def _distinct_names(runs: Sequence[Finished]) -> list[str]:
+    settings = _for_names(runs)
+    allowed = nameable(runs, settings)
     names = [run.label for run in runs]
-    _drop_common_lengths(settings, names)
     # Algorithms are often compared as if they had the same optimizer.
     if len({own.get("optimizer.name") for own in settings} - {None}) > 1:
-        optimizers = [own.pop("optimizer.name", "") for own in settings]
-        names = [
-            ", ".join(filter(None, x)) for x in zip(names, optimizers, strict=True)
-        ]
+        for i, own in enumerate(settings):
+            optimizer = own.pop("optimizer.name", "")
+            if optimizer and "optimizer.name" in allowed[i]:
+                names[i] += f", {optimizer}"
     alike = [[*range(len(runs))]]
     for is_used in _NAME_KEY_FILTERS:
         for places in alike:
             differing = differences([settings[i] for i in places])
             for i, own in zip(places, differing, strict=True):
-                parts = (said(key, x) for key, x in own.items() if is_used(key))
+                keys = (key for key in own if is_used(key) and key in allowed[i])
+                parts = (said(key, own[key]) for key in keys)
                 names[i] = ", ".join([names[i], *parts])
         clashes = {name for name, count in Counter(names).items() if count > 1}
         by = names
@@ -374,22 +444,3 @@ def band_over_seeds(
     """Return the mean of [seeds, k] and its standard error, or the deviation; [k]."""
     deviation = values.std(0, ddof=min(1, len(values) - 1))
     return values.mean(0), deviation / (1 if has_deviations else math.sqrt(len(values)))
-
-
-def written(mean: float, error: float = math.nan, decimals: int | None = None) -> str:
-    """Format a mean; by default to the second digit of its error, or with four digits.
-
-    >>> written(97.1234, 0.21), written(12345.6, 120.0), written(0.5)
-    ('97.12 ± 0.21', '12,346 ± 120', '0.5')
-    """
-    if decimals is not None:
-        return " ± ".join(
-            f"{x:,.{decimals}f}" for x in (mean, error) if not math.isnan(x)
-        )
-    if not math.isfinite(error) or error <= 1e-7 * abs(mean):
-        return f"{mean:,.0f}" if 1000 <= abs(mean) < 1e15 else f"{mean:.4g}"
-    digits = 1 - math.floor(math.log10(error))
-    if digits > 6:
-        return f"{mean:.3g} ± {error:.2g}"
-    digits = max(0, digits)
-    return f"{mean:,.{digits}f} ± {error:,.{digits}f}"

@@ -7,10 +7,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal
 
 from bagua_jax.experiments._costs import totals
+from bagua_jax.experiments._reports.quality import digits
 from bagua_jax.experiments._reports.quality.percent import mean_text
 from bagua_jax.experiments._reports.results import ranking
 from bagua_jax.experiments._reports.results.pipeline import DIVERGED, UNKNOWN
-from bagua_jax.experiments._reports.settings.seeds import over_seeds, written
+from bagua_jax.experiments._reports.settings.seeds import over_seeds
 from bagua_jax.experiments._reports.terminal import human_bytes
 from bagua_jax.experiments._reports.time_and_bytes import rounds, simulated, traffic
 from bagua_jax.experiments._store.folders import UNEQUAL_CLASSES
@@ -134,7 +135,7 @@ def of(runs: Sequence[Finished], place: Place) -> list[Column]:
         Column(
             "steps /s",
             _stored("time/steps_per_s"),
-            lambda x: written(float(_three_digits(x))),
+            lambda x: digits.written(digits.three(x)),
             places=on_page if has_clock else ["run", "page"],
             on_page="steps/s, measured",
         ),

@@ -8,10 +8,11 @@ from typing import Any
 import numpy as np
 from rich.text import Text
 
-from bagua_jax.experiments._reports.quality import percent
+from bagua_jax.experiments._reports.quality import digits, percent
 from bagua_jax.experiments._reports.results import effects
 from bagua_jax.experiments._reports.results.contrasts import Contrasts
 from bagua_jax.experiments._reports.results.effects import Effect
+from bagua_jax.experiments._reports.results.estimates import Estimate
 from bagua_jax.experiments._reports.results.pipeline import MISSED, PARTLY
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.settings.grid import ALGORITHM, TRAFFIC
@@ -45,6 +46,8 @@ def sheet(effect: Effect, rename: Callable[[str], str] = str) -> Sheet:
         if [*effect.labels.values()].count(baseline.name) > 1:
             reference = f"the cheapest {reference}{result_tables.among(effect.table)}"
         footnotes.append(f"In parentheses: the gain over {reference}.")
+    shown = [*effect.estimates(), *_gains(contrasts)]
+    footnotes += result_tables.range_notes(effect.table, shown, contrasts.is_undecided)
     if any(contrasts.wins):
         footnotes.append(f"{BOLD}{result_tables.among(effect.table)}.")
     return Sheet(table, footnotes, _records(effect, contrasts))
@@ -68,37 +71,41 @@ def notes(effect: Effect) -> list[str]:
     return notes
 
 
-def short_text(effect: Effect, mean: float) -> str:
+def short_text(effect: Effect, result: Estimate) -> str:
     """Format a result without its error, for a figure."""
-    if effect.relative_to:
-        return result_tables.gain_text(mean)
+    mean = result.mean
+    if effect.relative_to or result.is_range:
+        unit = " s" * (costs.UNITS.get(effect.quantity) == "s")
+        return result_tables.cost_text(effect.quantity, result.without_error()) + unit
     if effect.cost and (mean >= 1 or effect.cost in costs.UNITS):
-        return effects.with_prefix(
-            float(f"{mean:.3g}"), costs.UNITS.get(effect.cost, "")
-        )
+        return effects.with_prefix(digits.three(mean), costs.UNITS.get(effect.cost, ""))
     return percent.text(mean, None if effect.cost else effect.table.factor)
+
+
+def _gains(contrasts: Contrasts) -> list[Estimate]:
+    """Return the gain of each point; empty if the table shows none."""
+    points = contrasts.points.to_dict("records") if contrasts.has_gains else []
+    return [*map(Estimate.of_gain, points)]
 
 
 def _cells(
     effect: Effect, contrasts: Contrasts, rename: Callable[[str], str]
 ) -> list[Text]:
     decimals = _common_decimals(effect)
-    results = effect.points[["mean", "error", "fault"]].itertuples(index=False)
+    results = zip(effect.estimates(), effect.points["fault"], strict=True)
+    gains = _gains(contrasts)
     remarks = _remarks(effect, rename)
     cells = []
-    for row, (mean, error, fault) in enumerate(results):
+    for row, (result, fault) in enumerate(results):
         if fault:
             text = fault
         elif effect.cost:
-            text = result_tables.cost_text(effect.quantity, mean, error)
+            text = result_tables.cost_text(effect.quantity, result)
         else:
-            text = percent.mean_text(effect.table.factor, mean, error, decimals)
-        if contrasts.has_gains:
-            gain, gain_error = (
-                contrasts.points[x].iloc[row] for x in ("gain", "gain_error")
-            )
-            if math.isfinite(gain):
-                text += f" ({result_tables.gain_text(gain, gain_error)})"
+            factor = effect.table.factor
+            text = percent.mean_text(factor, result.mean, result.error, decimals)
+        if gains and math.isfinite(gains[row].mean):
+            text += f" ({gains[row].text()})"
         if remarks[row]:
             text += f" [{remarks[row]}]"
         cells.append(Text(text, "bold" if contrasts.wins[row] else ""))
@@ -122,7 +129,7 @@ def _remarks(effect: Effect, rename: Callable[[str], str]) -> list[str]:
             texts.append(f"{count} seeds" if count > 1 else "1 seed")
         if _has_time_beside(effect):
             seconds, _, fault = table.result(name, "predicted")
-            texts.append("" if fault else f"{seeds.written(seconds)} s")
+            texts.append("" if fault else f"{digits.written(seconds)} s")
         remarks.append(", ".join(filter(None, texts)))
     return remarks
 
@@ -148,7 +155,7 @@ def _has_time_beside(effect: Effect) -> bool:
 
 
 def _common_decimals(effect: Effect) -> int | None:
-    """Return the decimals of all final values; ``None`` if their sizes are unlike."""
+    """Return the decimals of final values without errors; ``None`` if sizes differ."""
     if effect.table.factor:
         return 2
     sizes = effect.points["mean"].dropna().abs().tolist()
@@ -210,11 +217,18 @@ def _with_a_row_per_point(
     return Table([*columns], zip(*columns.values(), strict=True))
 
 
-def _parts_of_time(effect: Effect) -> dict[str, list[float]]:
+def _parts_of_time(effect: Effect) -> dict[str, list[Estimate]]:
+    """Split predicted seconds; both parts grow with the steps to the target."""
     if "compute_seconds" not in effect.points:
         return {}
-    compute = effect.points["compute_seconds"]
-    return {"compute": [*compute], COMMUNICATION: [*(effect.points["mean"] - compute)]}
+    table = effect.table
+    of_compute = table.pipeline.estimates(table.column(costs.of_compute(effect.cost)))
+    compute = [of_compute[name].without_error() for name in effect.points.index]
+    rest = [
+        Estimate(x.mean - part.mean, math.nan, x.low - part.low, x.high - part.high)
+        for x, part in zip(effect.estimates(), compute, strict=True)
+    ]
+    return {"compute": compute, COMMUNICATION: rest}
 
 
 def _records(effect: Effect, contrasts: Contrasts) -> list[dict[str, Any]]:
@@ -223,14 +237,21 @@ def _records(effect: Effect, contrasts: Contrasts) -> list[dict[str, Any]]:
     joined = contrasts.points.to_dict("records")
     measure = dataclasses.replace(effect, relative_details="").measure
     values = _values(effect)
-    points = effect.points[["line", "mean", "error"]].itertuples()
+    points = effect.points[["line"]].itertuples()
+    results = effect.estimates()
     records = []
-    for row, (name, line, mean, error) in enumerate(points):
+    for row, (name, line) in enumerate(points):
+        result = results[row]
         record = {"run": name, "line": line}
         if effect.field != ALGORITHM:
             record[effect.title.partition(" (")[0]] = values[row]
-        record |= result_tables.with_error(table, measure, mean, error)
-        record |= {header: column[row] for header, column in further.items()}
+        if effect.cost in costs.AXES:
+            record |= result_tables.with_range(table, measure, result)
+        else:
+            record |= result_tables.with_error(
+                table, measure, result.mean, result.error
+            )
+        record |= {header: column[row].mean for header, column in further.items()}
         if contrasts.has_gains:
             record |= result_tables.gain_record(table, "gain", joined[row])
         elif effect.relative_to:

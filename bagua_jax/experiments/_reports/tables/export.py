@@ -10,6 +10,8 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from bagua_jax.experiments._reports.quality import digits
+from bagua_jax.experiments._reports.settings.object_names import in_column, spoken
 from bagua_jax.experiments._reports.terminal import Table
 
 _LATEX = {
@@ -32,7 +34,7 @@ _MATH = {  # pdflatex refuses most of these characters
 }
 _FACTORS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
 _FORMULA = re.compile(r"((?<!\\)\$[^$]+(?<!\\)\$)")
-_AMOUNT = re.compile(r"(\d[\d.e+-]*) ([kMGT]?)(B|bit)\b")
+_AMOUNT = re.compile(r"(\d[\d.,e+-]*(?: to \d[\d.,e+-]*)?) ([kMGT]?)(B|bit)\b")
 
 
 class Appended(str):
@@ -59,6 +61,7 @@ def write(
         footer: a line that LaTeX prints below the table.
         legends: names from ``--legend``, whose formulas LaTeX typesets.
     """
+    note = spoken(note)
     rows = [[cell.plain for cell in row] for row in table.rows]
     bold = {
         (i, j)
@@ -136,8 +139,8 @@ def as_latex(
 def _unit_in_header(column: Sequence[str]) -> Sequence[str]:
     """Move the unit of a column's cells into its first cell, the header.
 
-    >>> _unit_in_header(["uplink bits", "46 kbit ± 900 bit", "2.54 Mbit", "-"])
-    ['uplink (kbit)', '46 ± 0.9', '2,540', '-']
+    >>> _unit_in_header(["uplink bits", "46 kbit ± 900 bit", "2.1 to 2.54 Mbit", "-"])
+    ['uplink (kbit)', '46 ± 0.90', '2,100 to 2,540', '-']
     """
     header, *cells = column
     if any(cell.endswith("%") for cell in cells):
@@ -146,11 +149,15 @@ def _unit_in_header(column: Sequence[str]) -> Sequence[str]:
     if not means:
         return column
     prefix = min(
-        (x[2] for x in means if float(x[1])), key=_FACTORS.__getitem__, default=""
+        (x[2] for x in means if x[1] != "0"), key=_FACTORS.__getitem__, default=""
     )
 
     def number(found: re.Match[str]) -> str:
-        return f"{float(found[1]) * _FACTORS[found[2]] / _FACTORS[prefix]:,.12g}"
+        factor = _FACTORS[found[2]] / _FACTORS[prefix]
+        ends = [factor * float(x) for x in found[1].replace(",", "").split(" to ")]
+        if found.string[: found.start()].endswith("± "):
+            return digits.of_error(*ends)
+        return " to ".join(f"{x:,.12g}" for x in ends)
 
     name = header.removesuffix(" bits").replace("bytes", "traffic")
     return [f"{name} ({prefix}{means[0][3]})", *(_AMOUNT.sub(number, x) for x in cells)]
@@ -218,6 +225,7 @@ def as_csv(records: Sequence[Mapping[str, Any]]) -> str:
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     headers = sorted(records[0], key=lambda header: isinstance(header, Appended))
-    writer.writerow(map(cell, headers))
-    writer.writerows(map(cell, map(record.get, headers)) for record in records)
+    writer.writerow(cell(spoken(header)) for header in headers)
+    for record in records:
+        writer.writerow(cell(in_column(x, record.get(x))) for x in headers)
     return text.getvalue()

@@ -2,20 +2,22 @@
 
 import dataclasses
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from rich.text import Text
 
+from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments._reports.quality import percent
 from bagua_jax.experiments._reports.quality.curves import IN_PAPERS, words
 from bagua_jax.experiments._reports.results import baselines, ranking
+from bagua_jax.experiments._reports.results.estimates import Estimate
 from bagua_jax.experiments._reports.results.pipeline import MISSED, PARTLY, UNKNOWN
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
 from bagua_jax.experiments._reports.tables import columns
 from bagua_jax.experiments._reports.tables.export import Appended
-from bagua_jax.experiments._reports.terminal import Definition, Table, human_bytes
+from bagua_jax.experiments._reports.terminal import Definition, Table
 from bagua_jax.experiments._reports.time_and_bytes import costs, simulated, traffic
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -121,14 +123,15 @@ def mark_note(mark: str, meaning: str) -> str:
 def ranking_notes(table: Standings, by: str = "") -> list[str]:
     """Explain errors, stars and differences; ``by`` is the cost that gives stars."""
     notes = [errors_note(table)] if table.has_seeds else []
-    if not table.winners(by):
-        return notes
     if by:
-        cost = costs.headers(table.runs)[by]
-        return [*notes, mark_note("*", f"the fewest {cost}{among(table)}")]
-    best = Definition(f"*: the best final {metric_name(table.metric)}{among(table)}.")
-    notes.append(best.short(f"* the best{among(table)}"))
-    if table.differences:
+        fewest = f"the fewest {costs.headers(table.runs)[by]}{among(table)}"
+        return [*notes, mark_note("*", fewest)] if table.winners(by) else notes
+    if not (table.winners() or table.differences):
+        return notes
+    if table.winners():
+        best = f"*: the best final {metric_name(table.metric)}{among(table)}."
+        notes.append(Definition(best).short(f"* the best{among(table)}"))
+    if not all(gap.is_same for gap in table.differences.values()):
         notes.append(Definition(ranking.INTERVAL).short("[95% interval]"))
     if any(map(table.unranked, table.contests_of_means)):
         notes.append("Single runs are not ranked against means.")
@@ -147,6 +150,11 @@ def tuning_note(table: Standings) -> str:
     counts = ({len(table.groups[x]) for x in names} for names in table.rivals.values())
     if any(len(of_rivals) > 1 for of_rivals in counts):
         note += " Settings with unequal seeds are compared on the shared ones, if any."
+    if table.undecided:
+        note += (
+            f" For {'; '.join(table.undecided)}, the evaluations are too far apart to "
+            "tell, and another value may be cheaper."
+        )
     return note
 
 
@@ -187,17 +195,19 @@ def of_costs(
     optional = [headers["epochs"], headers["seconds"], "steps", "seeds"]
     if {"predicted", *traffic.LINKS} & {*axes}:
         optional.append(headers["bytes"])
+    shown: list[Estimate] = []
     for axis in axes:
         cells = []
-        for name in names:
-            mean, error, fault, _ = table.pipeline.point(name, table.spent(axis))
+        for name, cost in table.pipeline.estimates(table.spent(axis)).items():
+            fault = table.pipeline.point(name, table.spent(axis))[2]
+            shown.append(cost)
             if axis == axes[0] and fault.startswith((MISSED, PARTLY)):
                 cells.append(fault)
                 optional = [x for x in optional if x != headers[axis]]
             elif fault == UNKNOWN and costs.is_undefined(table.settings[name], axis):
                 cells.append(fault)
             else:
-                cells.append(cost_text(axis, mean, error if errors else math.nan))
+                cells.append(cost_text(axis, cost if errors else cost.without_error()))
         cells_of[headers[axis]] = cells
     if "predicted" in axes and simulated.has_clock(table.runs):
         for column in filter(lambda x: x.tells_of(table.runs), columns.OF_WAITING):
@@ -216,15 +226,36 @@ def of_costs(
             notes.append(f"Gains are over the cheapest {reference}{among(table)}.")
         elif baseline.details:
             notes.append(f"Gains are over {reference}.")
-        points = baselines.of_settings(table)[["gain", "gain_error"]].to_numpy()
+        points = baselines.of_settings(table).to_dict("records")
+        shown += (factors := [*map(Estimate.of_gain, points)])
         cells_of[_gain_header(table, rename)] = [
-            gain_text(gain, error if errors else math.nan) for gain, error in points
+            (gain if errors else gain.without_error()).text() for gain in factors
         ]
+    is_undecided = bool(by) and not all(table.cheapest(by).values())
+    notes += range_notes(table, shown, is_undecided)
     rows = zip(*cells_of.values(), strict=True)
     return Sheet(
         Table([*cells_of], rows, optional=[*optional, ranking.DIFFERENCE]),
         notes,
     )
+
+
+def range_notes(
+    table: Standings, shown: Iterable[Estimate], is_undecided: bool = False
+) -> list[str]:
+    """Explain ranges, and a missing mark for the best; then name the cures."""
+    notes = []
+    if any(estimate.is_range for estimate in shown):
+        notes.append("A range is all that the records tell about a number.")
+    if is_undecided:
+        notes.append("Costs are not ranked if the records cannot tell them apart.")
+    if not notes:
+        return []
+    if not (table.question.has_totals or table.is_target_rounded):
+        notes.append("A target is seen only at evaluations, so lower eval_every.")
+    if any(totals.origin(x, "uplink") == totals.EXPECTED for x in table.runs):
+        notes.append("If a coin decides an expected cost, --overwrite counts it.")
+    return notes
 
 
 def per_worker_note(table: Standings, shown: Collection[str]) -> list[str]:
@@ -286,9 +317,9 @@ def cost_records(
             header = f"final {metric.removeprefix('eval/')}"
             record |= with_error(table, header, *_further(table, name, metric))
         for axis in axes:
-            spent = table.pipeline.point(name, table.spent(axis))[:2]
+            spent = table.pipeline.estimates(table.spent(axis))[name]
             span = "" if table.question.has_totals else " to target"
-            record |= with_error(table, headers[axis] + span, *spent)
+            record |= with_range(table, headers[axis] + span, spent)
         mean, margin, _ = differences.get(name, (math.nan, math.nan, False))
         record["target"] = math.nan if table.question.has_totals else table.target
         record["best"] = name in winners
@@ -326,12 +357,7 @@ def _target_notes(table: Standings, axes: Collection[str]) -> list[str]:
 def doubts_about_target(table: Standings) -> list[str]:
     """Say why the costs to a target may mislead."""
     doubts = []
-    if table.is_reached_at_once:
-        doubts.append(
-            "Some runs reach the target by their first evaluation, so they may need "
-            "much less: train with a smaller eval_every, or choose a harder target."
-        )
-    elif table.factor == 100 and table.target > 1:
+    if table.factor == 100 and table.target > 1:
         doubts.append(
             f"This accuracy is a share: write --until {table.target / 100:g}."
         )
@@ -382,6 +408,19 @@ def with_error(
     return {name: mean, f"{table.question.error_name} of {name}": error}
 
 
+def with_range(table: Standings, name: str, estimate: Estimate) -> dict[str, float]:
+    """Return the columns of a cost in a CSV file."""
+    columns = with_error(table, name, estimate.mean, estimate.error)
+    return columns if table.question.per else columns | _bounds(name, estimate)
+
+
+def _bounds(name: str, estimate: Estimate) -> dict[str, float]:
+    return {
+        Appended(f"lower bound of {name}"): estimate.low,
+        Appended(f"upper bound of {name}"): estimate.high,
+    }
+
+
 def gain_record(
     table: Standings, name: str, point: Mapping[Any, Any]
 ) -> dict[str, Any]:
@@ -390,24 +429,9 @@ def gain_record(
         name: point["gain"],
         Appended(f"{table.question.error_name} of {name}"): point["gain_error"],
         Appended(f"baseline of {name}"): point["baseline"],
-    }
+    } | _bounds(name, Estimate.of_gain(point))
 
 
-def gain_text(gain: float, error: float = math.nan) -> str:
-    """Format a factor with three digits, and its error with two."""
-    if not math.isfinite(gain):
-        return "-"
-    text = f"{seeds.written(float(f'{gain:.3g}'))}x"
-    if error > 1e-4 * gain:
-        text += f" ± {seeds.written(float(f'{error:.2g}'))}"
-    return text
-
-
-def cost_text(axis: str, mean: float, error: float = math.nan) -> str:
-    """Format a cost; traffic gets its unit."""
-    if math.isnan(mean):
-        return "-"
-    if axis not in ("bytes", *traffic.LINKS):
-        return seeds.written(mean, error)
-    text = human_bytes(mean) + (f" ± {human_bytes(error)}" if error > 0 else "")
-    return text.replace("B", costs.UNITS[axis])
+def cost_text(axis: str, cost: Estimate) -> str:
+    """Format a cost or a gain; traffic gets its unit."""
+    return cost.text(costs.UNITS[axis] if axis in ("bytes", *traffic.LINKS) else "")

@@ -8,7 +8,8 @@ from typing import NamedTuple
 import numpy as np
 
 from bagua_jax.experiments._costs import peer_traffic, totals
-from bagua_jax.experiments._reports.quality import direction
+from bagua_jax.experiments._costs.finished_run import STEP_UNIT
+from bagua_jax.experiments._reports.quality import direction, rounding
 from bagua_jax.experiments._reports.settings.question import Machine
 from bagua_jax.experiments._reports.settings.seeds import (
     BASELINE,
@@ -248,10 +249,58 @@ def reached(
     return target, arrivals
 
 
+def earliest(run: Finished, metric: str, arrival: float) -> float:
+    """Return the first step at which a run may have reached a target.
+
+    Args:
+        run: the run.
+        metric: as in :func:`reached`.
+        arrival: the step of its first evaluation at the target, or NaN.
+
+    Returns:
+        The first step after the evaluation before, that ``eval_every: 1`` evaluates.
+    """
+    if not math.isfinite(arrival):
+        return arrival
+    steps, _ = series.curve(run.metrics, metric)
+    before = float(steps[steps < arrival].max(initial=0))
+    if run.summary.get(STEP_UNIT) == "epochs" or (steps % 1).any():
+        return before  # it has no smallest step
+    every = _steps_per_model(run)
+    return min(arrival, (before // every + 1) * every)
+
+
+def _steps_per_model(run: Finished) -> int:
+    """Return the steps of a round, if only its end has a model to evaluate; else 1."""
+    if run.run and run.run.rounds:
+        return run.run._in_steps(1)
+    period = run.settings.get("algorithm.local_steps")
+    has_rounds = traffic.has_server([run]) and not run.run.local_epochs
+    return period if has_rounds and isinstance(period, int) else 1
+
+
+def bounds(
+    run: Finished, axes: Mapping[str, Axis], axis: str, first: float, last: float
+) -> tuple[float, float]:
+    """Return the least cost of a run's ``first`` steps, and the most of ``last`` ones.
+
+    They also allow for the luck of coins whose results the run has not recorded.
+    """
+    steps = np.array([first, last])
+    spent = axes[axis](steps)
+    if axis == "predicted" and COMPUTE in axes:
+        sending = spent - axes[COMPUTE](steps)
+        margins = sending * totals.luck(run, "bytes", steps)
+    else:
+        margins = spent * totals.luck(run, axis, steps)
+    return max(float(spent[0] - margins[0]), 0.0), float(spent[1] + margins[1])
+
+
 def common_best(runs: Sequence[Finished], metric: str) -> float:
     """Return the best value that all runs reach, or NaN.
 
     Diverged runs do not count, nor do those that have hardly left their first model.
+    The value is above the runs' rounding errors.
     """
     sign = direction.sign(metric)
     curves = (curve(x, metric) for x in runs if not x.summary.get("diverged"))
@@ -262,7 +311,9 @@ def common_best(runs: Sequence[Finished], metric: str) -> float:
         for first, values in merits
         if first or values.max() - values[0] > _LEAST_PROGRESS * (top - values[0])
     ]
-    return sign * float(min(bests)) if sign and bests else math.nan
+    if not (sign and bests):
+        return math.nan
+    return rounding.reachable(sign * float(min(bests)), runs, metric)
 
 
 def reaches(

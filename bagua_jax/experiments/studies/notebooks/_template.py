@@ -59,7 +59,7 @@ run = {"steps": steps, "learning_rate": rate}
 path = theory.trajectory(algorithms[-1], on_table, **run)
 x = theory.simulate(algorithms[-1], on_table, replicas=200, **run)
 value, error = average(((x[:, path.steps[-1]] - on_table.optimum) ** 2).sum(2).mean(1))
-print(f"table: predicted {path.total[-1]:.3g}, measured {value:.3g} ± {error:.1g}")
+print(f"table: predicted {path.total[-1]:.3g}, measured {value:.3g} ± {error:.2g}")
 
 # %% [markdown]
 # **Measurement on the quadratic.** One program simulates 200 independent runs

@@ -9,7 +9,7 @@ after 40 minutes at most; run the same command again to continue.
 import argparse
 import dataclasses
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ from bagua_jax import network, wire
 from bagua_jax.experiments import _config as configs
 from bagua_jax.experiments._costs import peer_traffic
 from bagua_jax.experiments._costs.finished_run import cumulative
+from bagua_jax.experiments._reports.results.estimates import Estimate
 from bagua_jax.experiments._reports.terminal import human_bytes
 from bagua_jax.experiments._setup import catalog, sweep
 from bagua_jax.experiments._step import devices
@@ -77,6 +78,18 @@ class Curve(NamedTuple):
             return float("nan")
         return float(np.interp(-target, -best, self.steps))
 
+    def latest(self, target: float) -> float:
+        """Return the step of the first evaluation at a target, or NaN."""
+        return float(next(iter(self.steps[self.loss <= target]), np.nan))
+
+    def earliest(self, target: float) -> float:
+        """Return the first step after the evaluation before that one."""
+        last = self.latest(target)
+        return float(np.minimum(last, self.steps[self.steps < last].max(initial=0) + 1))
+
+
+Arrival = Callable[[Curve, float], float]
+
 
 def _curve(run: Finished) -> Curve:
     found = [(r["step"], r["eval/loss"]) for r in run.metrics if "eval/loss" in r]
@@ -119,13 +132,19 @@ def step_seconds(run: Finished, there: Network) -> dict[str, float]:
 
 
 def race(
-    chosen: Mapping[str, Sequence[Finished]], *, in_bfloat16: bool = False
+    chosen: Mapping[str, Sequence[Finished]],
+    *,
+    in_bfloat16: bool = False,
+    of_reference: Arrival = Curve.reaches,
+    of_others: Arrival = Curve.reaches,
 ) -> dict[str, Ratios]:
     """Compare how fast each algorithm reaches the loss that AdamW has halfway through.
 
     Args:
         chosen: runs by label, one for each seed; they must include ``adamw``.
         in_bfloat16: whether the reference sends half of the bytes of ``adamw``.
+        of_reference: gives the step at which a curve of the reference has the loss.
+        of_others: the same for all other labels.
 
     Returns:
         Speedup over AdamW for each seed, by label and network; NaN if a run never
@@ -135,10 +154,10 @@ def race(
     curves = {label: [_curve(run) for run in runs] for label, runs in chosen.items()}
     halfway = [float(np.interp(c.steps[-1] / 2, *c)) for c in curves[_REFERENCE]]
     target = float(np.mean(halfway))
-    taken = {
-        label: np.array([curve.reaches(target) for curve in own])
-        for label, own in curves.items()
-    }
+    taken = {}
+    for label, own in curves.items():
+        arrival = of_reference if label == _REFERENCE else of_others
+        taken[label] = np.array([arrival(curve, target) for curve in own])
     usual = chosen[_REFERENCE][0]
     if in_bfloat16:
         usual = usual._replace(summary=peer_traffic.scaled(usual.summary, 0.5))
@@ -189,6 +208,8 @@ reaches the loss that AdamW has half way from the common start to the end. JAX r
 that all-reduce in mixed precision; the rows `adamw` and `muon` send float32. Rates are
 per worker. This target favors cheap steps, and low learning rates, because AdamW's rate
 has not decayed yet: a method can reach it first and still end with a worse loss.
+The loss is known only at evaluations, so a cell has the range that these allow. A range
+that includes 1 shows no difference.
 
 {speedups}
 
@@ -308,10 +329,23 @@ def _loss_table(rows: Mapping[str, Row], ranked: Sequence[Row]) -> str:
 def _speedup_table(ranked: Sequence[Row], tokens: int) -> str:
     chosen = {r.run.label: r.finished() for r in ranked if r.run.label != ALONE}
     found = race(chosen, in_bfloat16=True)
-    never = f"not in {tokens:,} tokens"
+    ends = Curve.earliest, Curve.latest
+    least, most = (
+        race(chosen, in_bfloat16=True, of_reference=first, of_others=second)
+        for first, second in (ends, ends[::-1])
+    )
+
+    def cell(label: str, column: str) -> str:
+        mean, low, high = (np.mean(x[label][column]) for x in (found, least, most))
+        if not np.isfinite(mean):
+            return f"not in {tokens:,} tokens"
+        gain = Estimate(mean, np.nan, low, high, is_gain=True)
+        if label == _REFERENCE or not gain.is_range:  # its steps cancel
+            return f"{mean:.1f}"
+        return gain.text().removesuffix("x")
+
     cells = [
-        [f"`{label}`"]
-        + [f"{np.mean(x):.1f}" if np.isfinite(x).all() else never for x in own.values()]
+        [f"`{label}`", *(cell(label, column) for column in own)]
         for label, own in found.items()
     ]
     return articles.table(["method", "in tokens", *NETWORKS], cells)

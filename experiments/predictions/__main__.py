@@ -10,6 +10,7 @@ from pathlib import Path
 import jax
 import numpy as np
 
+from bagua_jax.experiments._reports.quality import digits
 from experiments.predictions import ROWS, SIGMAS, Verdict, check
 
 __all__ = ["main", "report"]
@@ -22,6 +23,10 @@ def _format_number(x: float) -> str:
     return f"{x:.6g}"
 
 
+def _with_error(x: float, error: float) -> str:
+    return digits.written(x, error) if digits.is_known(x, error) else _format_number(x)
+
+
 def _verdict_cells(verdict: Verdict) -> list[str]:
     """Return the cells of a verdict; if it has several numbers, use the worst one."""
     seconds = f"{verdict.seconds:.1f}"
@@ -31,7 +36,7 @@ def _verdict_cells(verdict: Verdict) -> list[str]:
         margin = np.abs(verdict.measured - 1).min()
         error = verdict.error.max()
         sides = f"{_format_number(below)} below, {_format_number(above)} above"
-        how = f"{_format_number(margin)} from 1" + (f" ± {error:.1e}" if error else "")
+        how = f"{_with_error(margin, error)} from 1"
         return [
             row.name,
             row.claim,
@@ -51,7 +56,7 @@ def _verdict_cells(verdict: Verdict) -> list[str]:
         row.name,
         row.claim,
         sign + _format_number(predicted),
-        _format_number(measured) + (f" ± {error:.1e}" if error else ""),
+        _with_error(measured, error),
         how,
         seconds,
         mark,

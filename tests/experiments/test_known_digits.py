@@ -151,6 +151,13 @@ def test_an_evaluation_in_every_round_leaves_no_range(train, compare, fields):
     assert table.cost_low[0] == table.cost_high[0] >= 1
 
 
+@pytest.mark.release
+def test_the_mean_round_of_a_coin_is_no_exact_place(train, compare):
+    runs = train(SKIP, rounds=30, eval_every=1)
+    table = compare(runs, until=0.01, against="steps")[0].table
+    assert table.cost_high[0] - table.cost_low[0] == 3
+
+
 def test_a_rate_is_not_called_the_best_if_another_may_be_cheaper(fine, compare):
     rates = [{"optimizer.learning_rate": x} for x in (0.1, 0.35)]
     runs = [fine[0]._replace(settings=fine[0].settings | rate) for rate in rates]

@@ -337,7 +337,9 @@ def test_rounds_have_the_declared_length(lab, plain):
     lines = run(lab, proxskip, **COMMON | {"participation": None})
     assert [x["step"] for x in lines] == [4, 8, 12, 16, 20]
     (stored,) = load(lab.root / "runs")
-    assert (stored.run.steps, stored.summary["rounds"]) == (20, 5)
+    keys = (jax.random.fold_in(jax.random.key(stored.run.seed), k) for k in range(20))
+    drawn = sum(jax.random.bernoulli(key, np.float32(0.25)) for key in keys)
+    assert (stored.run.steps, stored.summary["rounds"]) == (20, drawn)
 
 
 def test_epochs_name_the_cost_of_second_gradients(lab, plain):

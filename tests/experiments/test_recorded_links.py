@@ -140,10 +140,8 @@ def test_a_skipped_step_has_sent_its_messages(train):
 def test_only_costs_that_rest_on_shares_are_expected(lab):
     marina = {"name": "marina", "compressor": "randk(0.5)", "probability": 0.5}
     periodic = {"name": "local_sgd", "local_steps": 2, "warmup_steps": 2}
-    clock = {
-        "step_seconds": 0.1,
-        "link": "1mbit",
-    }  # it is set before any coin is tossed
+    # A clock's times are set before any coin is tossed.
+    clock = {"where": "simulate", "step_seconds": 0.1, "link": "1mbit"}
     status, _, err = lab.run(
         algorithms=[marina, periodic], optimizer="sgd(0.01)", **clock
     )

@@ -6,16 +6,22 @@ with several workers it is a centralized baseline, which has all data and no ser
 """
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol, Self, TypeVar
 
 from bagua_jax.experiments._costs import timetable
-from bagua_jax.experiments._costs.finished_run import PHASES
-
-if TYPE_CHECKING:
-    from bagua_jax.experiments.runs.finished import Finished
+from bagua_jax.experiments._costs.finished_run import PHASES, Stored
 
 
-def without_links(runs: Iterable["Finished"]) -> list["Finished"]:
+class _Labelled(Stored, Protocol):
+    @property
+    def label(self) -> str: ...
+    def _replace(self, *, summary: dict[str, Any]) -> Self: ...
+
+
+_Run = TypeVar("_Run", bound=_Labelled)
+
+
+def without_links(runs: Iterable[_Run]) -> list[_Run]:
     """Set the links of each centralized baseline among some runs to 0.
 
     It is a label whose runs all have one worker, if another label has several.

@@ -134,6 +134,11 @@ def too_short(run: Stored) -> str:
     return "no whole round" if 0 < run.summary.get("steps", 0) - warmup < period else ""
 
 
+def is_irregular(run: Stored) -> bool:
+    """Return whether a run's exchanges have no period, as if a coin decides them."""
+    return run.summary.get(timetable.KEY, {}).get("period") == 1
+
+
 def _mean_step(run: Stored, total: Total) -> float:
     if not too_short(run):
         return total.steady

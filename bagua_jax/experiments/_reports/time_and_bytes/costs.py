@@ -272,6 +272,8 @@ def earliest(run: Finished, metric: str, arrival: float) -> float:
 
 def _steps_per_model(run: Finished) -> int:
     """Return the steps of a round, if only its end has a model to evaluate; else 1."""
+    if totals.is_irregular(run):
+        return 1
     if run.run and run.run.rounds:
         return run.run._in_steps(1)
     period = run.settings.get("algorithm.local_steps")

@@ -147,8 +147,9 @@ class Island:
             lost.
         statistics: params -> the leaves that are averaged without compression and
             without the outer optimizer, such as the running means and variances of
-            BatchNorm. By default they are Flax's: ``nnx.BatchStat`` variables and the
-            collection ``"batch_stats"``.
+            BatchNorm. By default they are the run's. A new run takes
+            ``nnx.BatchStat`` variables, an ``eqx.nn.State``, and the names of Flax,
+            Haiku, Keras and PyTorch, such as ``batch_stats`` and ``running_var``.
         refuse_above: a move is refused as diverged if its norm is this many times that
             of recent moves, and that of most other moves of its version. Its learner
             continues from the outer model. ``math.inf`` refuses none. For a learner
@@ -163,7 +164,8 @@ class Island:
     Raises:
         ValueError: if an argument is invalid, another learner has that number, or the
             run's settings differ. The message then names the field and both values.
-            Also if the store has no whole state.
+            Also if the store has no whole state, or if a new run has an array that may
+            be a running variance and ``statistics`` is not given.
         Unreachable: if the store gives no answer, also to the last move.
         RuntimeError: at the end of the ``with`` block, if the last move cannot be sent
             because the last result of :meth:`step` was donated.
@@ -364,6 +366,8 @@ class Island:
             is_default_optimizer=outer_optimizer is None,
             compressor=compressor,
             is_default_exchange=not (exchange or aggregator or arithmetic),
+            states_statistics=statistics is not None,
+            possible_variance=None if statistics else model.possible_variance(params),
         )
 
         self.steps = self.lost = self.refused = self._first_step = 0
@@ -379,10 +383,10 @@ class Island:
         self._awaited: Fragment | None = None  # whose exchange the steps wait for
         self._team = team_of(jax.tree.leaves(params), fragments + 1)
 
-        has_statistics = self._team.run(lambda: self._connect(store, secret, settings))
+        of_run = self._team.run(lambda: self._connect(store, secret, settings))
         self._make_fragments(
             params,
-            settings.arrays if has_statistics else model.as_trained(settings.arrays),
+            model.marked(settings.arrays, of_run),
             fragments,
             arithmetic
             or (lambda x: OuterSteps(x, averaged, optimizer, seed, weighted)),
@@ -391,11 +395,11 @@ class Island:
 
     def _connect(
         self, store: Any, secret: bytes | None, settings: run_facts.Settings
-    ) -> bool:
-        """Open the store and check its facts; return whether the run has statistics."""
+    ) -> list[int]:
+        """Open the store and check its facts; return the indices of its statistics."""
         self._store = open_store(store, secret)
         self._facts = run_facts.agree(self._store, settings)
-        return any(x.is_statistic for x in self._facts.arrays)
+        return model.statistics_in(self._facts.arrays)
 
     def _make_fragments(
         self,

@@ -12,6 +12,7 @@ import pytest
 
 from bagua_jax import compressors, saving
 from bagua_jax.asynchrony import Island, read_model, read_records, read_status
+from bagua_jax.asynchrony._islands import model as island_model
 from bagua_jax.experiments import cli
 
 MODEL = {"decoder": np.full(5000, 2, np.float32), "encoder": np.zeros((2, 3), "f4")}
@@ -198,6 +199,80 @@ def test_batch_statistics_of_nnx_are_found_by_their_type(tmp_path):
     np.testing.assert_allclose(found["scale"][...], 1 - 0.7 * 1.9 * 0.9, rtol=1e-5)
     with pytest.raises(ValueError, match="is trained in this learner and a statistic"):
         Island(tmp_path, state, local_steps=1, statistics=lambda _: ())
+
+
+def of_equinox():
+    eqx = pytest.importorskip("equinox")
+    _, state = eqx.nn.make_with_state(eqx.nn.BatchNorm)(4, "rows", mode="ema")
+    return eqx.filter(state, eqx.is_inexact_array)
+
+
+MEAN_AND_VARIANCE = np.zeros(4, "f4"), np.ones(4, "f4")
+DECLARED = {
+    "equinox": of_equinox,
+    "haiku": lambda: {"net/batch_norm/~/var_ema": {"average": np.ones(4, "f4")}},
+    "keras": lambda: {"norm": {"moving_variance": np.ones(4, "f4")}},
+    "pytorch": lambda: {"layer1.0.bn1.running_var": np.ones(4, "f4")},
+}
+DOUBTFUL = {
+    "keras' list": [*MEAN_AND_VARIANCE] * 2,
+    "a pure dict": {"bn": dict(zip(("mean", "var"), MEAN_AND_VARIANCE, strict=True))},
+    "by hand": {"bn1_variances": [np.ones((2, 2), "f4")]},
+}
+
+
+def after_a_fall(store, other, **options):
+    """Return weights and other arrays after a round that divides them by 10."""
+    start = {"kernel": np.ones((2, 2), "f4")}, jax.tree.map(jnp.ones_like, other)
+    with Island(store, (start[0], other), local_steps=1, **options) as island:
+        island.step(jax.tree.map(lambda x: x / 10, start))
+        weights, others = island.outer_params()
+    return weights["kernel"], np.concatenate(jax.tree.leaves(others), axis=None)
+
+
+@pytest.mark.parametrize("library", DECLARED)
+def test_the_statistics_of_each_library_are_only_averaged(tmp_path, library):
+    weights, statistics = after_a_fall(tmp_path, DECLARED[library]())
+    np.testing.assert_allclose(weights, 1 - 0.7 * 1.9 * 0.9, rtol=1e-5)
+    np.testing.assert_allclose(statistics, 0.1, rtol=1e-5)
+
+
+@pytest.mark.release_except("keras*")
+@pytest.mark.parametrize("name", DOUBTFUL)
+def test_a_possible_variance_must_be_stated_when_a_run_begins(tmp_path, name):
+    other = DOUBTFUL[name]
+    for _ in range(2):
+        with pytest.raises(
+            ValueError, match=r"params\[1\].* may be a running variance"
+        ):
+            after_a_fall(tmp_path / "a", other)
+    _, averaged = after_a_fall(tmp_path / "a", other, statistics=lambda x: x[1])
+    np.testing.assert_allclose(averaged, 0.1, rtol=1e-5)
+    _, averaged = after_a_fall(tmp_path / "a", other)  # the run knows them
+    np.testing.assert_allclose(averaged, 0.1, rtol=1e-5)
+    _, trained = after_a_fall(tmp_path / "b", other, statistics=lambda x: ())
+    assert trained.min() < 0
+
+
+def test_gains_and_logarithms_are_not_taken_for_variances():
+    zeros, ones = MEAN_AND_VARIANCE
+    matrix = np.ones((4, 4), "f4")
+    params = {
+        "norm": (ones, zeros),
+        "layers": [matrix, zeros, ones, zeros],
+        "fc_var": {"kernel": matrix, "bias": zeros},
+        "log_var": zeros,
+        "invariant": ones,
+        "nothing": [],
+    }
+    assert island_model.possible_variance(params) is None
+
+
+def test_a_run_that_has_trained_its_statistics_continues_as_it_began(tmp_path):
+    other = DECLARED["pytorch"]()
+    after_a_fall(tmp_path, other, statistics=lambda x: ())
+    weights, trained = after_a_fall(tmp_path, other)
+    np.testing.assert_allclose(trained, weights.ravel(), rtol=1e-6)
 
 
 def test_an_outer_optimizer_with_labels_for_statistics_gets_them(tmp_path):

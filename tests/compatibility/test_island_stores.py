@@ -59,3 +59,14 @@ def test_a_new_default_does_not_join_a_store_with_the_old_one(tmp_path):
     options = program.USUAL | {"compressor": compressors.blockwise(4)}
     with pytest.raises(ValueError, match=r"keep_zero=False\)' in the run"):
         Island(tmp_path / "four_bits", program.WEIGHTS, **options)
+
+
+def test_a_store_that_knows_no_statistics_refuses_to_select_some(tmp_path):
+    models, store = unpack("b940e6ae", tmp_path), tmp_path / "statistics"
+    like, options = program.STATISTICS, {"statistics": lambda x: x["batch_stats"]}
+    with pytest.raises(ValueError, match="a run keeps its statistics. Leave out"):
+        Island(store, like, **program.USUAL, **options)
+    with Island(
+        tmp_path / "new", read_model(store, like), local_steps=2, **options
+    ) as x:
+        assert_close(x.params, models["statistics"])

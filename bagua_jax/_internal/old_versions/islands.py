@@ -31,7 +31,7 @@ def todays_schema(
             protocol 1 takes its paths from them. Without them, positions are the paths.
     """
     if stored is not None:
-        return {"averages_statistics": True, **stored}
+        return dict(stored)
     arrays = _unnamed_arrays(stated) if own_arrays is None else own_arrays
     # The name of a table does not state its values.
     is_custom = stated["weighted"] != "True" or stated["compressor"].startswith(
@@ -39,7 +39,6 @@ def todays_schema(
     )
     return {
         "arrays": [[path, dtype, shape, False] for path, dtype, shape, _ in arrays],
-        "averages_statistics": False,
         "optimizer": [],
         "is_plain": False if is_custom else None,
     }

@@ -20,9 +20,10 @@ from bagua_jax._internal.jaxprs import digests
 from bagua_jax._internal.old_versions import islands as old_stores
 from bagua_jax.asynchrony._islands.model import (
     Array,
-    as_trained,
     divide,
     first_difference,
+    marked,
+    statistics_in,
 )
 from bagua_jax.asynchrony._islands.records import Damaged, seal, unseal
 from bagua_jax.asynchrony._messages import read_facts, write_facts
@@ -47,6 +48,9 @@ class Settings(NamedTuple):
         is_default_optimizer: whether the stated rate and momentum define it.
         compressor: the compressor of moves.
         is_default_exchange: whether the stated values define how moves are merged.
+        states_statistics: whether the user has selected the statistics. Otherwise a
+            learner takes those of the run.
+        possible_variance: the path of an array for which a new run needs that.
     """
 
     arrays: Sequence[Array]
@@ -55,6 +59,8 @@ class Settings(NamedTuple):
     is_default_optimizer: bool
     compressor: Compressor | None
     is_default_exchange: bool
+    states_statistics: bool
+    possible_variance: str | None
 
 
 class Facts(NamedTuple):
@@ -64,8 +70,8 @@ class Facts(NamedTuple):
         data: the blob.
         stated: the text of each setting.
         schema: ``arrays``; ``optimizer``, the result of a probe, or ``None`` for the
-            default; ``is_plain``, whether a reader can merge moves by the stated
-            settings, or ``None`` if it must find out; and ``averages_statistics``.
+            default; and ``is_plain``, whether a reader can merge moves by the stated
+            settings, or ``None`` if it must find out.
     """
 
     data: bytes
@@ -119,16 +125,23 @@ def agree(store: Store, own: Settings) -> Facts:
     """Return the run's facts, and store this learner's if it has none.
 
     Raises:
-        ValueError: if this learner's settings differ from the run's.
+        ValueError: if this learner's settings differ from the run's, or if it starts a
+            run and must say which arrays are statistics.
         Unreachable: if the store gives no answer to the first request.
     """
     found, never = read(store, "Island", own.arrays), threading.Event()
+    if found is None and own.possible_variance is not None:
+        raise ValueError(
+            f"Island: params{own.possible_variance} may be a running variance, which "
+            "the outer optimizer would make negative. Select all running statistics, "
+            "as in statistics=lambda params: params[1]. If every array is trained, "
+            "pass statistics=lambda params: ()."
+        )
     while found is None:
         data = _encode(own)
         patiently(lambda data=data: store.put("facts", data, once=True), never)
         found = patiently(lambda: read(store, "Island", own.arrays), never)
-    if not found.schema["averages_statistics"]:
-        own = own._replace(arrays=as_trained(own.arrays))
+    own = _with_statistics_of(found, own)
     mine, earlier = _texts(own), _texts(own, old_stores.earlier_text)
     theirs = {
         name: mine[name] if earlier.get(name) == text else old_stores.todays_text(text)
@@ -147,6 +160,28 @@ def agree(store: Store, own: Settings) -> Facts:
             *versions,
         )
     return found
+
+
+def _with_statistics_of(run: Facts, own: Settings) -> Settings:
+    """Give a learner the run's statistics, which are fixed when the run starts."""
+    arrays = marked(own.arrays, statistics_in(run.arrays))
+    if arrays == own.arrays or first_difference(arrays, "", run.arrays):
+        return own
+    if own.states_statistics:
+        differs = first_difference(own.arrays, "this learner", run.arrays)
+        raise ValueError(
+            f"Island: {differs}, and a run keeps its statistics. Leave out statistics= "
+            "to continue it as it is, or start another store from read_model(store, "
+            "params)."
+        )
+    if trained := {*statistics_in(own.arrays)} - {*statistics_in(arrays)}:
+        _log.warning(
+            "the run began with params%s in its outer optimizer, and continues so. To "
+            "average it as a statistic, start another store from read_model(store, "
+            "params).",
+            arrays[min(trained)].path,
+        )
+    return own._replace(arrays=arrays)
 
 
 def model_text(arrays: Sequence[Array]) -> str:

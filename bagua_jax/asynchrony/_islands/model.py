@@ -4,13 +4,21 @@ import itertools
 import math
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from bagua_jax._internal.selecting import select
+
+# The names of running statistics in Flax, in PyTorch and Keras, and in Haiku.
+_STATISTIC = re.compile(
+    r"(?<![a-z])(batch_stats|(running|moving)_?(mean|var|variance|std)|(mean|var)_ema)"
+    r"(?![a-z])",
+    re.IGNORECASE,
+)
+_VARIANCE = re.compile(r"(?<![a-z])(?<!log_)(var|variance)s?(?![a-z])", re.IGNORECASE)
 
 
 class Array(NamedTuple):
@@ -64,8 +72,9 @@ def describe(
     ``init`` is the outer optimizer's. If it has a label for each leaf, statistics
     included, the optimizer handles them itself, and none is recognized by default.
     """
-    arrays, chosen = arrays_of(params, "Island"), _statistics_of(params, statistics)
-    arrays = [x._replace(is_statistic=k in chosen) for k, x in enumerate(arrays)]
+    arrays = arrays_of(params, "Island")
+    chosen = _statistics_of(params, statistics)
+    arrays = marked(arrays, chosen)
     first = [arrays[k] for k in divide(arrays, fragments)[0]]
     if chosen and statistics is None:
         try:
@@ -73,34 +82,64 @@ def describe(
                 init, [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in first]
             )
         except ValueError:
-            return as_trained(arrays)
+            return marked(arrays, ())
     return arrays
 
 
-def as_trained(arrays: Sequence[Array]) -> list[Array]:
-    """Return the arrays with none marked as a statistic."""
-    return [x._replace(is_statistic=False) for x in arrays]
+def marked(arrays: Sequence[Array], statistics: Collection[int]) -> list[Array]:
+    """Return the arrays with only those at some indices marked as statistics."""
+    return [x._replace(is_statistic=k in statistics) for k, x in enumerate(arrays)]
+
+
+def statistics_in(arrays: Sequence[Array]) -> list[int]:
+    """Return the indices of the arrays that are marked as statistics."""
+    return [k for k, x in enumerate(arrays) if x.is_statistic]
+
+
+def possible_variance(params: Any) -> str | None:
+    """Return the path of an array that may be a running variance, but is not declared.
+
+    It has the name of a variance. Or it has no name, as in Keras' lists, and is a
+    positive vector after one of its length, in a sequence that has only vectors.
+    """
+
+    def is_vectors(node: Any) -> bool:
+        is_sequence = type(node) in (list, tuple)
+        return is_sequence and all(getattr(x, "ndim", None) == 1 for x in node)
+
+    declared = _statistics_of(params, None)
+    paths = [
+        jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(params)
+    ]
+    pairs = (
+        pair
+        for node in jax.tree.leaves(params, is_leaf=is_vectors)
+        for pair in itertools.pairwise([None, *jax.tree.leaves(node)])
+    )
+    for k, (path, (before, x)) in enumerate(zip(paths, pairs, strict=True)):
+        names = [word for word in _words(path) if not word.isdigit()]
+        is_named = bool(names and _VARIANCE.search(names[-1]))
+        follows_mean = before is not None and before.shape == x.shape
+        if k not in declared and (is_named or (follows_mean and (x > 0).all())):
+            return path
+    return None
 
 
 def _statistics_of(params: Any, selector: Callable[[Any], Any] | None) -> set[int]:
     """Return the indices of the leaves that are statistics.
 
-    Without a selector they are what Flax declares as such: variables of the type
-    ``nnx.BatchStat``, and the collection ``"batch_stats"``.
+    Without a selector, these are the leaves that a library declares by type or by name.
     """
     if selector is not None:
         return _selected(params, selector)
-    nnx = sys.modules.get("flax.nnx")
-
-    def is_declared(node: Any) -> bool:
-        kind = type(node)
-        if nnx is not None and kind.__name__ == "VariableState":  # before flax 0.11
-            kind = node.type
-        return nnx is not None and issubclass(kind, nnx.BatchStat)
-
+    types = (
+        getattr(sys.modules.get("flax.nnx"), "BatchStat", ()),
+        getattr(sys.modules.get("equinox.nn"), "State", ()),
+    )
+    nodes = jax.tree.leaves_with_path(params, is_leaf=lambda x: isinstance(x, types))
     flags = [
-        is_declared(node) or "batch_stats" in _words(jax.tree_util.keystr(path))
-        for path, node in jax.tree.leaves_with_path(params, is_leaf=is_declared)
+        isinstance(node, types) or _STATISTIC.search(jax.tree_util.keystr(path))
+        for path, node in nodes
         for _ in jax.tree.leaves(node)
     ]
     return {k for k, flag in enumerate(flags) if flag}
@@ -131,7 +170,7 @@ def divide(arrays: Sequence[Array], fragments: int) -> list[list[int]]:
             f"Island: fragments must be at most the {len(trained)} arrays of params "
             f"that are not statistics, got {fragments}. An array is never split."
         )
-    others = [k for k, x in enumerate(arrays) if x.is_statistic]
+    others = statistics_in(arrays)
     return [trained[p::fragments] for p in range(fragments)] + [others] * bool(others)
 
 

@@ -3,7 +3,9 @@
 import contextlib
 import functools
 import importlib
+import itertools
 import os
+import re
 import secrets
 import shutil
 import time
@@ -26,7 +28,9 @@ _ID_FILE = ".tracker_id"
 _UNSENT_FILE = ".unsent"  # exists while a tracker may lack records
 _ID_TAG = "bagua_jax_id"
 _WITH_SERVERS = ("wandb", "mlflow")
-_open_in_wandb: set[str] = set()
+# MLflow refuses other characters, empty or relative parts of a path, and long names.
+_NOT_IN_MLFLOW = re.compile(r"[^\w.\- ]" if os.name == "nt" else r"[^\w.\- :]")
+_LONGEST_IN_MLFLOW = 240
 
 
 def _id_of(run: Run) -> str:
@@ -74,20 +78,9 @@ def wandb(run: Run) -> Iterator[Log]:
 
     ``wandb sync`` uploads ``wandb/`` in the run's folder.
     """
-    name = _id_of(run)
-    # While an earlier run is still sending, `init` would return that run. The option is
-    # not always given, because it leaves `wandb.run` unset and old clients lack it.
-    options = {"reinit": "create_new"} if _open_in_wandb else {}
-    _open_in_wandb.add(name)
-    try:
-        yield from _wandb_session(run, name, options)
-    finally:
-        _open_in_wandb.discard(name)
-
-
-def _wandb_session(run: Run, name: str, options: Mapping[str, str]) -> Iterator[Log]:
     import wandb  # pyright: ignore[reportMissingImports]
 
+    name = _id_of(run)
     mode = os.environ.get("WANDB_MODE", "offline")
     for earlier in run.folder.glob(f"wandb/offline-run-*-{name}"):
         shutil.rmtree(earlier, ignore_errors=True)  # all records are sent again
@@ -100,7 +93,7 @@ def _wandb_session(run: Run, name: str, options: Mapping[str, str]) -> Iterator[
         config=redaction.without_passwords(run.identity),
         mode=mode,  # type: ignore[arg-type]
         settings=wandb.Settings(silent=True, console="off"),
-        **options,
+        reinit="create_new",  # or it returns a run that is open, such as the user's
     )
     first = session.step if session.resumed else 0  # the server has the steps before
 
@@ -119,9 +112,35 @@ def _wandb_session(run: Run, name: str, options: Mapping[str, str]) -> Iterator[
     session.finish()
 
 
+def _for_mlflow(values: Mapping[str, Any], keys: dict[str, str]) -> dict[str, Any]:
+    """Rename values so that MLflow accepts them; ``keys`` remembers the new names.
+
+    >>> _for_mlflow({"recall@5": 1, "recall_5": 2, "eval//loss": 3}, {})
+    {'recall_5_2': 1, 'recall_5': 2, 'eval/_/loss': 3}
+    """
+
+    def accepted(name: str) -> str:
+        parts = name[:_LONGEST_IN_MLFLOW].split("/")
+        return "/".join(
+            _NOT_IN_MLFLOW.sub("_", part) if part.strip(".") else "_" for part in parts
+        )
+
+    for name in sorted(
+        values.keys() - keys.keys(), key=lambda x: (accepted(x) != x, x)
+    ):
+        key = accepted(name)
+        numbered = (f"{key}_{k}" for k in itertools.count(2))
+        candidates = itertools.chain([key], numbered)
+        keys[name] = next(x for x in candidates if x not in keys.values())
+    return {keys[name]: value for name, value in values.items()}
+
+
 @contextlib.contextmanager
 def mlflow(run: Run) -> Iterator[Log]:
-    """Log to the MLflow server in ``MLFLOW_TRACKING_URI``."""
+    """Log to the MLflow server in ``MLFLOW_TRACKING_URI``.
+
+    Characters that MLflow refuses in a name become ``_``: ``recall@5`` is ``recall_5``.
+    """
     from mlflow import MlflowClient  # pyright: ignore[reportMissingImports]
     from mlflow.entities import Metric, Param  # pyright: ignore[reportMissingImports]
 
@@ -143,20 +162,22 @@ def mlflow(run: Run) -> Iterator[Log]:
         key: max(x.step for x in client.get_metric_history(run_id, key))
         for key in stored.data.metrics
     }
-    params = [
-        Param(f"{key}.{name}" if name else key, str(setting)[:500])
+    settings = {
+        f"{key}.{name}" if name else key: str(setting)
         for key, value in redaction.without_passwords(run.identity).items()
         for name, setting in (value if isinstance(value, dict) else {"": value}).items()
-    ]
+    }
+    params = [Param(*pair) for pair in _for_mlflow(settings, {}).items()]
     if not stored.data.params:
         client.log_batch(run_id, params=params)
+    keys: dict[str, str] = {}  # a continued run gets all records, and so the same keys
 
     def log(records: Sequence[Mapping[str, Any]]) -> None:
         now = int(1000 * time.time())
         numbers = [
             Metric(key, value, now, record["step"])
             for record in records
-            for key, value in _without_step(record).items()
+            for key, value in _for_mlflow(_without_step(record), keys).items()
             if record["step"] > last_sent.get(key, -1)
         ]
         for start in range(0, len(numbers), 1000):  # at most 1,000 per request

@@ -7,9 +7,10 @@ import re
 from pathlib import Path
 
 import jax
+import optax
 import pytest
 
-from bagua_jax import experiments
+from bagua_jax import compressors, experiments
 from bagua_jax._internal.system import redaction
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import REGISTRY, algorithm
@@ -250,6 +251,11 @@ SECRETS = [
     "login={password: SECRET}",
     "token=SECRET",
     "api_key=SECRET",
+    "hub_token=SECRET",
+    "githubToken=SECRET",
+    "db_pass=SECRET",
+    'dsn="PGPASSWORD=SECRET"',
+    'headers={"X-Api-Key": "SECRET"}',
     'url="https://db.invalid/a?page=2&access_token=SECRET"',
 ]
 
@@ -272,12 +278,91 @@ def test_a_password_is_refused_before_the_task_gets_it(lab, argument):
         "password=None",
         "password_file=secrets/db.txt",
         "sort_key=created_at",
+        "key=label",
+        "text_key=instruction_and_response_v2",
+        "pad_token=endoftext",
+        "decoder_start_token=beginning",
+        'think_token="<|start_of_thought|>"',
+        "token_embedding=sinusoidal",
+        "max_tokens=1000000000",
+        "low_pass=butterworth",
+        "credentials=keys/service_account.json",
+        "revision=0123456789abcdef0123456789abcdef01234567",
+        "model=sk-learn-gradient-boosted-trees",
         'url="postgresql://ada@db.invalid:5432/a?key=id"',
         'path="abfss://container@account.invalid/a"',
     ],
 )
 def test_similar_arguments_are_no_passwords(argument):
     assert not redaction.has_password(f"mine:task({argument})")
+
+
+GENERATED = "madeUp0" * 5
+
+
+@pytest.mark.parametrize(
+    "argument",
+    [
+        *(
+            f"{x}={GENERATED}"
+            for x in "key openai_key token_hf pass auth creds".split()
+        ),
+        "comet_key=00000000-0000-4000-8000-000000000000",
+        f"hf_{GENERATED}",
+        f"login=ghp_{GENERATED}",
+        f'header="Bearer {GENERATED}"',
+    ],
+)
+def test_a_generated_value_is_a_credential_under_more_names(argument):
+    task = f"mine:task({argument}, n=2)"
+    assert redaction.has_password(task)
+    assert not re.search("madeUp|0000", redaction.hide(task))
+    assert redaction.hide(task).endswith(", n=2)")
+
+
+def sgd_with_a_token(learning_rate, hub_token: str):
+    assert hub_token == GENERATED
+    return optax.sgd(learning_rate)
+
+
+def codec_with_a_token(hub_token: str):
+    assert hub_token == GENERATED
+    return compressors.topk(0.5)
+
+
+def task_with_a_token(hub_token: str):
+    assert hub_token == GENERATED
+    return tasks.load("quadratic")._replace(title=f"rows for {hub_token}")
+
+
+def places_of(token):
+    """Return the fields that give a token to a user's function, for each place."""
+    task = f"{__name__}:task_with_a_token(hub_token={token})"
+    codec = f"{__name__}:codec_with_a_token(hub_token={token})"
+    optimizer = {"name": f"{__name__}:sgd_with_a_token", "hub_token": token}
+    return {
+        "task": {"task": task},
+        "optimizer": {"optimizer": optimizer},
+        "entry": {"algorithms": [{"name": "bytegrad", "optimizer": optimizer}]},
+        "compressor": {"algorithms": [{"name": "ef21", "compressor": codec}]},
+        "sweep": {"sweep": {"task": [task, "quadratic"]}},
+    }
+
+
+@pytest.mark.release_except("optimizer")
+@pytest.mark.parametrize("place", places_of(""))
+def test_no_file_gets_a_token_from_any_place_of_a_config(lab, place, monkeypatch):
+    monkeypatch.setenv("MY_TOKEN", GENERATED)
+    output = lab.root / "runs"
+    for token, expected in (GENERATED, 2), ("${MY_TOKEN}", 0):
+        fields = {"where": "simulate", "steps": 2, "output": str(output)}
+        config = lab.config(**fields, **places_of(token)[place])
+        status, out, err = lab.main("sweep" if place == "sweep" else "run", config)
+        assert status == expected, err
+        assert "madeUp" not in out + err and "mistakes" not in err
+        for path in output.rglob("*"):
+            assert "madeUp" not in path.name
+            assert path.is_dir() or b"madeUp" not in path.read_bytes(), path
 
 
 def from_a_database(source: str, password: str):

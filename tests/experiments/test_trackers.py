@@ -1,9 +1,15 @@
 """Test trackers, which receive the metrics in addition to metrics.jsonl."""
 
+import collections
 import contextlib
 import functools
 import itertools
+import os
+import posixpath
+import re
 import sys
+import types
+import unittest.mock
 
 import pytest
 
@@ -142,6 +148,69 @@ def test_a_tracker_learns_that_its_run_has_failed(tracked):
     server, run = tracked
     assert run(optimizer={"learning_rate": 1e30})[0] == 1
     assert [type(ending).__name__ for ending in server.endings] == ["Diverged"]
+
+
+# --- the libraries' own rules ---
+
+NAMES = ["recall@5", "recall_5", "f1 (macro)", "a//b", "../c", "x" * 300, "x" * 301]
+
+
+class MlflowClient(unittest.mock.Mock):
+    """It has the rules for names of MLflow 3.19, which refuses a batch as a whole."""
+
+    stored: dict
+
+    def search_runs(self, *_):
+        latest = {key: values[-1] for key, values in self.stored.items()}
+        data = types.SimpleNamespace(metrics=latest, params={})
+        return [types.SimpleNamespace(info=unittest.mock.Mock(), data=data)]
+
+    def get_metric_history(self, run_id, key):
+        return self.stored[key]
+
+    def log_batch(self, run_id, metrics=(), params=()):
+        for key in (x.key for x in (*metrics, *params)):
+            assert re.fullmatch(r"[/\w.\- :]{1,250}", key), key
+            assert posixpath.normpath(key) == key, key
+        for metric in metrics:
+            self.stored.setdefault(metric.key, []).append(metric)
+
+
+def test_mlflow_gets_each_metric_once_under_its_own_name(lab, monkeypatch):
+    stored = {}
+    library = types.SimpleNamespace(
+        MlflowClient=functools.partial(MlflowClient, stored=stored),
+        Metric=collections.namedtuple("Metric", "key value timestamp step"),
+        Param=collections.namedtuple("Param", "key value"),
+    )
+    for module in "mlflow", "mlflow.entities":
+        monkeypatch.setitem(sys.modules, module, library)
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    (run,) = catalog.resolve(config.load(lab.config(output=str(lab.root))))
+    values = {f"eval/{name}": k for k, name in enumerate(NAMES)}
+    for steps in 2, 3:  # the run is continued
+        with trackers.mlflow(run) as log:
+            log([{"step": step} | values for step in range(steps)])
+    curves = {key: [(x.step, x.value) for x in xs] for key, xs in stored.items()}
+    expected = [[(step, k) for step in range(3)] for k in range(len(NAMES))]
+    assert sorted(curves.values()) == expected
+    assert curves["eval/recall_5"] == expected[1]
+
+
+def test_wandb_leaves_the_users_active_run_alone(lab, monkeypatch):
+    users, new = (unittest.mock.Mock(resumed=False) for _ in range(2))
+
+    def init(reinit="default", **_):  # as in W&B 0.32
+        return new if reinit == "create_new" else users
+
+    library = types.SimpleNamespace(init=init, Settings=dict)
+    monkeypatch.setitem(sys.modules, "wandb", library)
+    (run,) = catalog.resolve(config.load(lab.config(output=str(lab.root))))
+    with trackers.wandb(run) as log:
+        log([{"step": 1, "train/loss": 2.0}])
+    assert not users.method_calls
+    new.log.assert_called_once_with({"train/loss": 2.0}, step=1)
+    new.finish.assert_called_once_with()
 
 
 # --- errors of a custom tracker ---

@@ -8,33 +8,49 @@ from urllib.parse import quote, unquote
 
 _HIDDEN = "***"
 _SHORTEST = 6  # shorter values, such as "1" or "false", also occur in harmless text
+_FLAG = re.compile(r"--[\w.-]+")
 _SECRET_NAME = r"[A-Z0-9_]{0,99}(?:SECRET|TOKEN|PASSWORD|PASSWD|_PASS|_KEY|APIKEY|JWT)"
-_ADDRESS = re.compile(r"://[^\s/:]*:(?!\d+/)(\S{1,4096})@")
 
-
-def _assigned(names: str, least: int) -> re.Pattern[str]:
-    """Match a value with such a name in a call, a mapping or a connection string."""
-    in_call = rf"""(?<![a-z0-9])(?:{names})\\?["']?\s*(?:=|(?<=["']):)"""
-    in_yaml = rf"[{{,]\s*(?:\w{{1,40}}_)?(?:{names}):\s"
-    quoted = rf"""(?<=["'])[^"'\\]{{{least},}}"""
-    bare = rf"""[^\s,;&)}}"'\\]{{{least},}}"""
-    return re.compile(
-        rf"""(?i)(?:{in_call}|{in_yaml})\s*\\?["']?"""
-        rf"(?!(?:none|null|true|false)\b)({quoted}|{bare})"
-    )
-
-
+# A value with a name, in a call, a connection string, JSON or a YAML mapping. The value
+# is only looked at, because it may hold further names.
+_VALUE = r"""(?=\s*\\?["']?((?<=["'])[^"'\\]{1,4096}|[^\s,;&)}"'\\]{1,4096}))"""
 _NAMED = [
-    _assigned("password|passwd|passphrase|pwd(?!=/)", 1),
-    _assigned("secret|(?:api|access|secret|account)[-_]?key", 8),
-    _assigned("(?:access|api|auth|hf)_?token|(?<!_)token", 8),
-    re.compile(r"(?i)[?&](?:key|sig|[\w-]*signature)=([^\s&'\"]{16,})"),
-    re.compile(r"https?://([^\s/:@]{20,})@"),  # too long for the name of a user
+    re.compile(rf"""(?<![\w-])([\w-]{{1,99}})\\?["']?\s*(?:=|(?<=["']):){_VALUE}"""),
+    re.compile(rf"[{{,]\s*([\w-]{{1,99}}):\s{_VALUE}"),
 ]
-# The group of each pattern is the credential.
-_PATTERNS = [
-    _ADDRESS,
-    *_NAMED,
+
+# Names are read as words with underscores. These ends of a name mean a credential, if
+# its value has at least the given length.
+_OF_TOKENIZERS = "pad|padding|bos|eos|eot|unk|unknown|sep|cls|mask|start|end|stop|image"
+_SERVICES = "db|database|sql|mysql|pg|postgres|redis|smtp|mail|ftp|ssh|proxy|user|admin"
+_ENDS = {
+    rf"password|passwd|passphrase|(^|_)pwd|({_SERVICES})_?(pass|pw)": 1,
+    r"secret|(api|access|secret|account|private|auth|licen[cs]e)_?key": 8,
+    rf"(^|_)(?!({_OF_TOKENIZERS})_)[a-z0-9]+_token": 8,
+    r"^token|(access|api|auth|hf)token": 8,
+}
+# Anywhere in a name, these words mean one if the value looks as if it was generated.
+_WORDS = re.compile(
+    r"(^|_)(auth|authorization|bearer|cookie|cred|credential|jwt|key|pass|password|pat"
+    r"|pw|secret|token|webhook)s?(_|$)"
+)
+_GENERATED = re.compile(r"(?=[a-z]*\d)[a-z\d]{16}|[a-z]{24}|(-[a-f\d]{4}){4}", re.I)
+
+# The group of each pattern is a credential, whatever its name is.
+_CERTAIN = [
+    re.compile(r"://[^\s/:]*:(?!\d+/)(\S{1,4096})@"),
+    re.compile(r"https?://([^\s/:@]{20,})@"),  # too long for the name of a user
+    re.compile(r"(?i)[?&](?:key|sig|[\w-]*signature)=([^\s&'\"]{16,})"),
+    re.compile(r"\bBearer ([\w.~+/=-]{16,})"),
+    # The forms of Hugging Face, GitHub, GitLab, OpenAI, Slack, AWS, Google, and of JWT.
+    re.compile(
+        r"(?<![\w-])((?:hf|gh[opsur])_[A-Za-z\d]{30,}|AKIA[A-Z\d]{16}\b"
+        r"|(?:github_pat_|glpat-|sk-|xox[abp]-|AIza)(?=[\w-]{0,99}[A-Za-z\d]{16})[\w-]+"
+        r"|eyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]+)"
+    ),
+]
+# These are hidden in messages, but are no reason to refuse a config.
+_POSSIBLE = [
     re.compile(r"://([^\s/:]+)@"),  # a token instead of a user
     re.compile(
         r"[?&][\w-]*(?:secret|token|password|pwd|key|auth|sig|signature|credential)"
@@ -54,9 +70,12 @@ def hide(text: str) -> str:
     for secret in sorted(_of_environment(), key=len, reverse=True):
         if len(secret) >= _SHORTEST:
             text = text.replace(secret, _HIDDEN)
-    for pattern in _PATTERNS:
-        text = pattern.sub(_without_group, text)
-    return text
+    pieces, done = [], 0
+    for start, end in sorted(_places(text, _CERTAIN + _POSSIBLE)):
+        if start >= done:
+            pieces += [text[done:start], _HIDDEN]
+        done = max(done, end)
+    return "".join(pieces) + text[done:]
 
 
 def hide_in_command(words: Sequence[str]) -> list[str]:
@@ -66,9 +85,7 @@ def hide_in_command(words: Sequence[str]) -> list[str]:
     ['--task.api-key', '***', '--steps', '9']
     """
     return [
-        _HIDDEN
-        if flag.startswith("--") and _is_named_as_secret(flag.replace("-", "_"), word)
-        else hide(word)
+        _HIDDEN if _FLAG.fullmatch(flag) and is_password(flag, word) else hide(word)
         for flag, word in zip(["", *words], words, strict=False)
     ]
 
@@ -81,34 +98,58 @@ def has_password(text: str) -> bool:
     >>> [*map(has_password, ["f(password=${DB})", "db://ada:${DB}@host", "ssh://a@b"])]
     [False, False, False]
     """
-    return any(
-        not _is_variable(secret)
-        for pattern in (_ADDRESS, *_NAMED)
-        for secret in pattern.findall(text)
+    return any(_places(text, _CERTAIN))
+
+
+def is_password(name: str, value: Any) -> bool:
+    """Return whether a setting is a credential, and not a variable for one.
+
+    >>> [is_password(x, "made-up-word") for x in ("hubToken", "pad_token", "sort_key")]
+    [True, False, False]
+    """
+    text = str(value)
+    if not isinstance(value, str | int) or _is_variable(text):
+        return False
+    words = re.sub(r"(?<=[a-z\d])(?=[A-Z])|\W", "_", name).lower().strip("_")
+    is_folder = words == "pwd" and text.startswith("/")
+    if is_folder or text.lower() in ("none", "null", "true", "false"):
+        return False
+    if words.endswith("token") and text.startswith(("<", "[")):  # of a tokenizer
+        return False
+    return bool(_WORDS.search(words) and _GENERATED.search(text)) or any(
+        len(text) >= least and re.search(f"({end})$", words)
+        for end, least in _ENDS.items()
     )
 
 
-def without_passwords(value: Any) -> Any:
-    """Hide the credentials in the texts of settings, at any depth.
+def without_passwords(value: Any, name: str = "") -> Any:
+    """Hide the credentials in settings, at any depth; ``name`` is that of the value.
 
     >>> without_passwords({"task": "f(password=abc, n=2)", "pwd": "abc", "steps": 9})
     {'task': 'f(password=***, n=2)', 'pwd': '***', 'steps': 9}
     """
     if isinstance(value, dict):
         return {
-            without_passwords(key): _HIDDEN
-            if isinstance(x, str) and _is_named_as_secret(str(key), x)
-            else without_passwords(x)
+            without_passwords(key): without_passwords(x, str(key))
             for key, x in value.items()
         }
     if type(value) in (list, tuple):
-        return type(value)(map(without_passwords, value))
-    return hide(value) if isinstance(value, str) and has_password(value) else value
+        return type(value)(without_passwords(x, name) for x in value)
+    if isinstance(value, str) and has_password(value):
+        return hide(value)
+    return _HIDDEN if is_password(name, value) else value
 
 
-def _is_named_as_secret(name: str, value: str) -> bool:
-    has_own = has_password(name) or has_password(value)
-    return not has_own and has_password(f"{name}={value}")
+def _places(
+    text: str, patterns: Sequence[re.Pattern[str]]
+) -> Iterator[tuple[int, int]]:
+    """Yield the spans of credentials with a name, and of those that patterns find."""
+    for pattern in _NAMED:
+        matches = pattern.finditer(text)
+        yield from (x.span(2) for x in matches if is_password(x[1], x[2]))
+    for pattern in patterns:
+        matches = pattern.finditer(text)
+        yield from (x.span(1) for x in matches if not _is_variable(x[1]))
 
 
 def _is_variable(secret: str) -> bool:
@@ -117,18 +158,11 @@ def _is_variable(secret: str) -> bool:
     )
 
 
-def _without_group(match: re.Match[str]) -> str:
-    if _is_variable(match[1]):
-        return match[0]
-    before = match.string[match.start() : match.start(1)]
-    return before + _HIDDEN + match.string[match.end(1) : match.end()]
-
-
 def _of_environment() -> Iterator[str]:
     for name, value in os.environ.items():
         if re.fullmatch(_SECRET_NAME, name):
             yield value
         elif "://" in value:
-            for pattern in _PATTERNS:
-                for secret in pattern.findall(value):
-                    yield from (secret, quote(secret), unquote(secret))
+            for start, end in _places(value, _CERTAIN + _POSSIBLE):
+                secret = value[start:end]
+                yield from (secret, quote(secret), unquote(secret))

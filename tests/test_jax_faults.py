@@ -154,7 +154,7 @@ def three_axes():
     return Mesh(np.reshape(jax.devices()[:8], (2, 2, 2)), ("data", "fsdp", "model"))
 
 
-@fault("_internal.workarounds.propagation", when=VERSION < (0, 12, 2))
+@fault("_internal.workarounds.sharded_products", when=VERSION < (0, 12, 2))
 def test_the_partitioner_keeps_the_order_of_a_product_s_rows():
     rows = NamedSharding(three_axes(), P(("data", "fsdp"), "model"))
     weights = NamedSharding(three_axes(), P("model", "fsdp"))

@@ -6,6 +6,7 @@ The compressors are lossless, because the exact mean takes another path.
 
 import contextlib
 import dataclasses
+import functools
 import math
 import random
 import warnings
@@ -36,6 +37,7 @@ from seeds import SEEDS
 
 import bagua_jax
 from bagua_jax import Workers, algorithms, saving
+from bagua_jax._internal.workarounds import propagation
 from bagua_jax.compressors import identity, topk
 from bagua_jax.training import sharding
 from bagua_jax.training._local.arrays.placing import only
@@ -327,9 +329,68 @@ def test_a_model_that_the_partitioner_got_wrong_or_aborted_on(way):
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
 def test_loss_and_gradients_are_those_of_one_device(way, seed):
     error = error_of(case_of(seed, way), way)
-    if not error < 1e-3 and not error_of(case_of(seed, way), plain) < 1e-3:
-        pytest.skip("XLA's partitioner also gets the plain step wrong.")
+    if way in (chain, local_training) and not error < 1e-3:
+        if not error_of(case_of(seed, way), plain) < 1e-3:
+            pytest.skip("XLA's partitioner also gets the plain step wrong.")
     assert error < 1e-3
+
+
+# The specs of x, w and x @ w with which jax 0.12.1 permutes rows. A letter is an axis.
+PERMUTED = "df,m m,f df,m", "d,m m,fd df,m", "f,d d,m d,mf", "dm,f f,dm f,md"
+
+
+def letters_to_sharding(mesh, letters):
+    names = {name[0]: name for name in mesh.axis_names}
+    spec = (tuple(map(names.get, dim)) or None for dim in letters.split(","))
+    return NamedSharding(mesh, P(*spec))
+
+
+@pytest.mark.release_except("df,m *-codec", "df,m *-exact", "f,d *-Auto-spread")
+@pytest.mark.filterwarnings("ignore::UserWarning")  # of bytes
+@pytest.mark.parametrize("way", ["codec", "exact", "algorithm", "spread"])
+@pytest.mark.parametrize(
+    "kind", [AxisType.Auto, AxisType.Explicit], ids=lambda kind: kind.name
+)
+@pytest.mark.parametrize("specs", PERMUTED)
+def test_a_product_that_xla_gets_wrong_in_plain_jax(specs, kind, way):
+    mesh = mesh_of(kind, data=2, fsdp=2, model=2)
+    of_x, of_w, of_y = (letters_to_sharding(mesh, x) for x in specs.split())
+    shapes = (64, 16), (128, 64), (128, 16)
+    arrays = [draw(k, *shape) for k, shape in enumerate(shapes)]
+
+    def loss_fn(w, x, y, sharding=None):
+        if sharding and not mesh.explicit_axes:
+            return jnp.mean((lax.with_sharding_constraint(x @ w, sharding) - y) ** 2)
+        return jnp.mean((jnp.dot(x, w, out_sharding=sharding) - y) ** 2)
+
+    sharded_loss = functools.partial(loss_fn, sharding=of_y)
+    w, x, y = jax.device_put(arrays, [of_w, of_x, of_y])
+    workers = Workers.on(mesh, "data")
+    mean = algorithms.gradient_allreduce(axis_name="data")
+    lossless = algorithms.compressed_mean(topk(1.0), axis_name="data", unsafe=True)
+    if way == "spread":
+        tx = bagua_jax.spread(mean, workers)
+        state, own = tx.init(w), bagua_jax.grad(sharded_loss, workers)
+        found = jax.jit(lambda *args: tx.update(own(*args), state)[0])(w, x, y)
+    else:
+        exchange = {"codec": topk(1.0), "exact": mean, "algorithm": lossless}[way]
+        state = bagua_jax.exchange_state(exchange, workers, w)
+        take = bagua_jax.grad(sharded_loss, workers, exchange=exchange, state=state)
+        found, _ = jax.jit(take)(w, x, y)
+    assert distance(found, jax.grad(loss_fn)(*arrays)) < 1e-3
+
+
+@pytest.mark.skipif(not propagation.CAN_BE_WRONG, reason="this XLA is right")
+def test_a_worker_with_four_automatic_axes_is_refused():
+    names = "data", "fsdp", "model", "expert", "sequence"
+
+    def grad_on(kind):
+        mesh = jax.sharding.AbstractMesh((2,) * 5, names, (kind,) * 5)
+        return bagua_jax.grad(mse, Workers.on(mesh, "data"), exchange=identity())
+
+    with pytest.raises(ValueError, match="Use jax 0.12.2 or later, explicit axes"):
+        grad_on(AxisType.Auto)
+    assert callable(grad_on(AxisType.Explicit))
 
 
 @pytest.mark.release_except("spread-43")

@@ -38,7 +38,7 @@ def open_axes() -> tuple[str, ...]:
 
 def entering(x: Any) -> Any:
     """Pass the sharding of an array on to its readers, and none of theirs back."""
-    return _barrier_p.bind(x)[0] if _has_dimensions(x) else x
+    return _barrier_p.bind(x, direction=_FORWARD)[0] if _has_dimensions(x) else x
 
 
 def leaving(x: Any, like: Any) -> Any:
@@ -49,7 +49,15 @@ def leaving(x: Any, like: Any) -> Any:
     if not _has_dimensions(x):
         return x
     is_alike = _has_dimensions(like) and like.shape == x.shape
-    return _barrier_p.bind(x, like if is_alike else jnp.zeros_like(x))[0]
+    like = like if is_alike else jnp.zeros_like(x)
+    return _barrier_p.bind(x, like, direction=_BACKWARD)[0]
+
+
+def in_place_of(x: Any, like: Any) -> Any:
+    """As :func:`leaving`, but the readers' sharding does not reach x either."""
+    if not _has_dimensions(x):
+        return x
+    return _barrier_p.bind(x, like, direction=_NEITHER)[0]
 
 
 def contained(update: Callable[..., Any]) -> Callable[..., Any]:
@@ -76,27 +84,30 @@ def _has_dimensions(x: Any) -> bool:
 # It returns its inputs: an array, and perhaps the one that it is sharded like.
 _barrier_p = Primitive(kinds.BARRIER)
 _barrier_p.multiple_results = True
-_barrier_p.def_impl(lambda *xs: xs)
-_barrier_p.def_abstract_eval(lambda *xs: xs)
-ad.primitive_jvps[_barrier_p] = lambda xs, tangents: (_barrier_p.bind(*xs), tangents)
+_barrier_p.def_impl(lambda *xs, direction: xs)
+_barrier_p.def_abstract_eval(lambda *xs, direction: xs)
 
 
-def _batched(_: Any, xs: Any, dims: Any) -> tuple[Any, Any]:
-    return _barrier_p.bind(*xs) if len(set(dims)) == 1 else xs, dims
+def _jvp(xs: Any, tangents: Any, **params: Any) -> tuple[Any, Any]:
+    return _barrier_p.bind(*xs, **params), tangents
 
 
-def _lower(_: Any, x: Any, *likes: Any) -> list[Any]:
+def _batched(_: Any, xs: Any, dims: Any, **params: Any) -> tuple[Any, Any]:
+    return _barrier_p.bind(*xs, **params) if len(set(dims)) == 1 else xs, dims
+
+
+def _lower(_: Any, x: Any, *likes: Any, direction: int) -> list[Any]:
     # Before jax 0.12 users could choose GSPMD, which has no barriers.
     if not getattr(jax.config, "jax_use_shardy_partitioner", True):
         return [x, *likes]
     if not likes:
-        return [_only(_FORWARD, x)]
+        return [_only(direction, x)]
     (like,) = likes
     # A choice between two arrays gives them one sharding. XLA removes it after the
     # propagation, when the barrier no longer hides that it is constant.
     yes = _only(_NEITHER, mlir.ir_constant(np.True_))
     return [
-        stablehlo.select(yes, _only(_BACKWARD, x), stablehlo.convert(x.type, like)),
+        stablehlo.select(yes, _only(direction, x), stablehlo.convert(x.type, like)),
         like,
     ]
 
@@ -106,5 +117,6 @@ def _only(direction: int, x: Any) -> Any:
     return sdy.PropagationBarrierOp(x, allowed).result
 
 
+ad.primitive_jvps[_barrier_p] = _jvp
 batching.fancy_primitive_batchers[_barrier_p] = _batched
 mlir.register_lowering(_barrier_p, _lower)

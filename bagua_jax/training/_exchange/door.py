@@ -20,6 +20,7 @@ from bagua_jax import buckets
 from bagua_jax._internal import debugging, facts, mesh_axes, warning
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.mesh_axes import Layout
+from bagua_jax._internal.workarounds import sharded_products
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.primitives import _encoding
 from bagua_jax.training import sharding
@@ -199,6 +200,8 @@ def _make(
         is_plain = False
         if price.share is not None and len(grid.axes) == 1 and grid.mesh is not None:
             names, may_skip = trees.names(arrays), is_exact and not state
+            # With this many axes, only the interpreter keeps XLA's products right.
+            may_skip &= not sharded_products.is_at_risk(grid.mesh, grid.axes)
             traced, is_plain = _check_devices(grid, traced, names, may_skip, caller)
         if loss_scale is None and not price.codec and transforms.has_memory(state):
             _check_scale(traced, caller)
@@ -239,9 +242,10 @@ def _make(
                     grads[i] = t.with_rest(x.astype(grads[i].dtype), grads[i])
             return value, grads, new
 
-        plain = lambda: (*traced.run_plain(), {})  # noqa: E731
+        run_plain = functools.partial(traced.run_plain, grid)
+        plain = lambda: (*run_plain(), {})  # noqa: E731
         if isinstance(is_plain, bool):
-            with debugging.locating(traced.run_plain, lambda: scheduled()[:2]):
+            with debugging.locating(run_plain, lambda: scheduled()[:2]):
                 value, grads, new = plain() if is_plain else with_exchange()
         else:  # a constant when the step is lowered, so XLA keeps only one branch
             value, grads, new = lax.cond(is_plain, plain, with_exchange)

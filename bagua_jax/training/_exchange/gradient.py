@@ -1,5 +1,6 @@
 """Trace a gradient function, and compute each worker's terms of the gradients."""
 
+import functools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -12,6 +13,7 @@ from jax.core import eval_jaxpr
 from bagua_jax._internal.facts import share_of
 from bagua_jax._internal.jaxprs.forms import Body
 from bagua_jax._internal.mesh_axes import Layout
+from bagua_jax._internal.workarounds import sharded_products
 from bagua_jax.compressors import Compressor
 from bagua_jax.training._exchange import (
     arguments,
@@ -63,10 +65,11 @@ class Traced(NamedTuple):
     value: Callable[[list[Any]], Any]
     structure: Any
 
-    def run_plain(self) -> tuple[list[Any], list[Any]]:
+    def run_plain(self, grid: Grid) -> tuple[list[Any], list[Any]]:
         """Run the jaxpr as it is; return the value's arrays, and the gradients."""
         consts, params = ([v.x for v in vs] for vs in (self.consts, self.params))
-        outs = eval_jaxpr(self.closed.jaxpr, consts, *params)
+        run = functools.partial(eval_jaxpr, self.closed.jaxpr)
+        outs = sharded_products.protected(run, grid.mesh)(consts, *params)
         return outs[: -len(params)], [*map(jnp.asarray, outs[-len(params) :])]
 
     def run(self, codecs: Codecs) -> Gradient:
@@ -78,7 +81,7 @@ class Traced(NamedTuple):
         )
         count = len(jaxpr.outvars) - len(self.params)
         if grid.n == 1:
-            value, grads = self.run_plain()
+            value, grads = self.run_plain(grid)
             bit = program.crossings.bit(None, None, 0, math.inf)
             outs = [*map(Value, value), *(_alone(x, bit) for x in grads)]
             program.crossings.has_sum = True

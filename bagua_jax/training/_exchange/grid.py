@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -12,9 +13,9 @@ from jax.core import AbstractValue
 from jax.sharding import AbstractMesh, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import mesh_axes
+from bagua_jax._internal import jaxprs, mesh_axes
 from bagua_jax._internal.mesh_axes import Layout, to_layout, to_spec
-from bagua_jax._internal.workarounds import propagation
+from bagua_jax._internal.workarounds import sharded_products
 from bagua_jax.training._per_worker import meshes
 from bagua_jax.training.workers import Workers
 
@@ -74,9 +75,21 @@ class Grid:
 
     @classmethod
     def of(cls, workers: Workers) -> "Grid":
-        """Describe workers; raise ``ValueError`` if they share devices."""
+        """Describe workers.
+
+        Raises:
+            ValueError: if they share devices, or if XLA may multiply wrongly in them.
+        """
         meshes.require_own_devices(workers, "a step on the global batch")
         mesh, axes = workers._in_users_program
+        inner = sharded_products.free_axes(mesh, axes)
+        if mesh is not None and len(inner) > 3 and not inner <= {*mesh.explicit_axes}:
+            raise ValueError(
+                f"a step on the global batch: a worker has the axes {sorted(inner)}. "
+                "Before jax 0.12.2, XLA can permute the rows of a product on more than "
+                "three, unless all are explicit. Use jax 0.12.2 or later, explicit "
+                "axes, or at most three axes next to those of the workers."
+            )
         if workers._source is not None:
             return cls(workers, mesh, axes, ())
         return cls(workers, mesh, axes[:1], axes[1:])
@@ -181,23 +194,39 @@ class Grid:
         dropped = *self.axes, *mesh_axes.unit_axes(self.mesh)
         return mesh_axes.retyped(x, self.mesh, (), dropped)
 
-    def for_product(self, weight: Any, contracted: Sequence[int]) -> Any:
-        """Gather a weight over the workers, where XLA could multiply it wrongly.
+    def apply(self, eqn: Any, *xs: Any, divided: tuple[str, ...] = ()) -> list[Any]:
+        """Run an equation; ``divided`` are the axes of a ``vmap`` around it."""
+        is_product = eqn.primitive in sharded_products.PRIMITIVES
+        if not (is_product and sharded_products.is_at_risk(self.mesh, divided)):
+            return jaxprs.apply(eqn, *xs)
+        assert self.mesh is not None
+        with jaxprs.as_traced(eqn) as multiply:
+            return [sharded_products.product(multiply, self.mesh, *xs, **eqn.params)]
 
-        We keep the rows on the workers. If these have two axes, one of which shards the
-        weight next to a third one, XLA's partitioner can permute the product's rows;
-        see :mod:`.workarounds.propagation`. FSDP gathers the weight anyway.
+    def on_own_rows(self, eqn: Any, xs: Sequence[Any], dims: Sequence[Any]) -> Any:
+        """Run a product on each worker's rows, with automatic axes.
+
+        Args:
+            eqn: the product.
+            xs: its operands.
+            dims: the dimension of the rows in each operand, and then in the result;
+                ``None`` for an operand that each worker gets whole.
         """
-        (own,) = self.layout(P(self.axes))
-        is_at_risk = len(own) > 1 and self.size(own) < math.prod(self.sizes.values())
-        if not (propagation.CAN_BE_WRONG and is_at_risk) or self.is_explicit:
-            return weight
-        # The two passes must not share a gather, or every whole weight would stay in
-        # memory between them. Only one of them sums over the last dimension.
-        if jnp.ndim(weight) - 1 in contracted:
-            weight = jax.lax.optimization_barrier(weight)
-        options = {"in_specs": P(), "out_specs": P(), "axis_names": set(own)}
-        return jax.shard_map(lambda x: x, mesh=self.mesh, **options)(weight)
+        *given, result = (P() if k is None else P(*[None] * k, self.axes) for k in dims)
+        multiply = functools.partial(eqn.primitive.bind, **eqn.params)
+        if sharded_products.is_at_risk(self.mesh, self.axes):
+            assert self.mesh is not None
+            multiply = functools.partial(
+                sharded_products.product, eqn.primitive.bind, self.mesh, **eqn.params
+            )
+        return jax.shard_map(
+            multiply,
+            mesh=self.mesh,
+            in_specs=tuple(given),
+            out_specs=result,
+            axis_names=set(self.axes),
+            check_vma=False,
+        )(*xs)
 
     def stack(self, x: Any) -> jax.Array:
         """Give each worker a copy: [...] -> [n, ...]."""

@@ -9,13 +9,12 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.mesh_axes import to_spec
-from bagua_jax._internal.workarounds import propagation
+from bagua_jax._internal.workarounds import propagation, sharded_products
 from bagua_jax.primitives import collectives
 from bagua_jax.training._exchange import dimensions, products, weights
 from bagua_jax.training._exchange.dimensions import shape_of
@@ -83,26 +82,44 @@ class Sums:
 
     def apply(self, eqn: Any, ins: list[Value]) -> list[Any]:
         """Run an equation unchanged."""
-        xs, grid = [v.x for v in ins], self.grid
-        if eqn.primitive.name == "dot_general" and any(v.rows for v in ins):
-            pairs = zip(ins, eqn.params["dimension_numbers"][0], strict=True)
-            xs = [v.x if v.rows else grid.for_product(v.x, dims) for v, dims in pairs]
-        groups = eqn.params.get("feature_group_count", 1)
-        if groups == 1 or grid.mesh is None or grid.explicit() or ins[1].rows:
-            return jaxprs.apply(eqn, *xs)
-        # XLA would gather the rows for a convolution whose groups have several inputs.
-        image, kernel, out = eqn.params["dimension_numbers"]
-        if ins[0].rows != Rows(image[0]) or shape_of(eqn.invars[1])[kernel[1]] == 1:
-            return jaxprs.apply(eqn, *xs)
-        convolve = jax.shard_map(
-            functools.partial(eqn.primitive.bind, **eqn.params),
-            mesh=grid.mesh,
-            in_specs=(P(*[None] * image[0], grid.axes), P()),
-            out_specs=P(*[None] * out[0], grid.axes),
-            axis_names=set(grid.axes),
-            check_vma=False,
-        )
-        return [convolve(*xs)]
+        xs = [v.x for v in ins]
+        dims = self._rows_to_keep(eqn, ins)
+        if dims is None:
+            return self.grid.apply(eqn, *xs)
+        if eqn.primitive.name == "dot_general" and len(self.grid.axes) > 1:
+            # The two passes must not share a gather, or every whole weight would stay
+            # in memory between them. Only one of them sums over the last dimension.
+            k = dims.index(None)
+            if jnp.ndim(xs[k]) - 1 in eqn.params["dimension_numbers"][0][k]:
+                xs[k] = jax.lax.optimization_barrier(xs[k])
+        return [self.grid.on_own_rows(eqn, xs, dims)]
+
+    def _rows_to_keep(self, eqn: Any, ins: list[Value]) -> list[int | None] | None:
+        """Find the rows of a product of rows and a weight, if XLA must not move them.
+
+        It would gather them for a convolution whose groups have several inputs. And
+        with the workers' axes settled, most meshes have too few for its wrong products.
+        """
+        grid = self.grid
+        having = [(k, v.rows) for k, v in enumerate(ins) if v.rows]
+        is_product = eqn.primitive in sharded_products.PRIMITIVES
+        if not is_product or grid.mesh is None or grid.explicit() or len(having) != 1:
+            return None
+        ((k, rows),) = having
+        numbers = eqn.params["dimension_numbers"]
+        is_needed = sharded_products.is_at_risk(grid.mesh)
+        if eqn.primitive.name == "dot_general":
+            is_free = all(rows.axis not in dims[k] for dims in numbers)
+        else:
+            image, kernel, _ = numbers
+            is_free = (k, rows.axis) == (0, image[0])
+            is_free &= eqn.params["batch_group_count"] == 1
+            has_groups = eqn.params["feature_group_count"] > 1
+            is_needed |= has_groups and shape_of(eqn.invars[1])[kernel[1]] > 1
+        if not (is_needed and is_free and rows.blocks == 1):
+            return None
+        result = dimensions.follow(eqn, k, rows.axis, shape_of(eqn.outvars[0]))
+        return [*(v.rows and v.rows.axis for v in ins), result]
 
     def shared(self, x: Any) -> Any:
         """Prepare an operand that all workers use."""
@@ -114,7 +131,9 @@ class Sums:
 
     def per_worker(self, eqn: Any, xs: list[Any], in_axes: Any = 0) -> list[jax.Array]:
         """Run an equation once for each worker."""
-        run = functools.partial(jaxprs.apply, self._inside_worker(eqn))
+        run = functools.partial(
+            self.grid.apply, self._inside_worker(eqn), divided=self.grid.axes
+        )
         return [self.place(x) for x in jax.vmap(run, in_axes)(*xs)]
 
     def _inside_worker(self, eqn: Any) -> Any:
@@ -239,7 +258,7 @@ class Sums:
         rests = [None] * len(parts)
         if any(ins[i].rest is not None for i in linear):
             xs = [v.rest_or_zeros() if i in linear else v.x for i, v in enumerate(ins)]
-            rests = jaxprs.apply(eqn, *xs)
+            rests = self.grid.apply(eqn, *xs)
         # Factors do not add to the rest, but XLA has to compute them.
         scaled = [
             *(ins[i] for i in linear),

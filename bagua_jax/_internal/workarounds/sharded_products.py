@@ -74,7 +74,9 @@ def protected(
     function: Callable[..., Any], mesh: Mesh | AbstractMesh | None
 ) -> Callable[..., Any]:
     """Return a copy of a function of arrays in which all products are safe."""
-    for primitive in PRIMITIVES if is_at_risk(mesh) else ():
+    if mesh is None or not is_at_risk(mesh):
+        return function
+    for primitive in PRIMITIVES:
         rule = functools.partial(product, primitive.bind, mesh)
         function = replacing(function, primitive, rule)
     return function

@@ -2,6 +2,7 @@
 
 import itertools
 import math
+import operator
 import re
 import sys
 from collections.abc import Callable, Collection, Sequence
@@ -108,19 +109,15 @@ def possible_variance(params: Any) -> str | None:
         return is_sequence and all(getattr(x, "ndim", None) == 1 for x in node)
 
     declared = _statistics_of(params, None)
-    paths = [
-        jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(params)
-    ]
-    pairs = (
-        pair
-        for node in jax.tree.leaves(params, is_leaf=is_vectors)
-        for pair in itertools.pairwise([None, *jax.tree.leaves(node)])
-    )
-    for k, (path, (before, x)) in enumerate(zip(paths, pairs, strict=True)):
+    follows_its_like = []
+    for node in jax.tree.leaves(params, is_leaf=is_vectors):
+        shapes = [x.shape for x in jax.tree.leaves(node)]
+        follows_its_like += map(operator.eq, shapes, [None, *shapes])
+    for k, (keys, x) in enumerate(jax.tree.leaves_with_path(params)):
+        path = jax.tree_util.keystr(keys)
         names = [word for word in _words(path) if not word.isdigit()]
         is_named = bool(names and _VARIANCE.search(names[-1]))
-        follows_mean = before is not None and before.shape == x.shape
-        if k not in declared and (is_named or (follows_mean and (x > 0).all())):
+        if k not in declared and (is_named or (follows_its_like[k] and (x > 0).all())):
             return path
     return None
 

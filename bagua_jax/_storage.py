@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import functools
 import math
 import warnings
 from collections.abc import Iterator, Sequence
@@ -124,14 +123,14 @@ def warn_of_zeros(caller: str, axis_name: AxisName, *trees: Any) -> None:
         is_int8 = any(isinstance(tree, ByteErrors) for tree in trees)
         owners = shape[0] if is_int8 and len(shape) == 1 else shape
         dtype = ', dtype="bfloat16"' * (is_int8 and len(shape) > 1)
-        _warn_once(
+        _once.warn(
             f"{caller}: each device stores {wasted / 1e9:.1f} {_WASTE}, because it "
             "uses only its own part of the state. To leave them out, pass "
             f"memory=Memory(owners={owners}{dtype}); see docs/gpu_traffic.md."
         )
 
 
-_warn_once = functools.cache(warning.warn)
+_once = warning.Once()
 
 
 def _unused_bytes(tree: Any, shape: tuple[int, ...], in_parts: bool = False) -> float:

@@ -3,7 +3,7 @@
 import sys
 import warnings
 
-__all__ = ["warn"]
+__all__ = ["Once", "warn"]
 
 _LIBRARIES = ("bagua_jax", "jax", "optax", "flax", "equinox", "importlib", "contextlib")
 
@@ -23,3 +23,34 @@ def warn(message: str, category: type[Warning] = UserWarning) -> None:
         level += not name.startswith("importlib._bootstrap")
         frame = frame.f_back
     warnings.warn(message, category, level)
+
+
+class Once:
+    """Warnings that are given once, however often a step is traced.
+
+    A warning that a filter ignores does not count, because many steps are first traced
+    in silence.
+
+    Example:
+        >>> once = Once()
+        >>> for action in "ignore", "always", "always":
+        ...     with warnings.catch_warnings(record=True, action=action) as said:
+        ...         once.warn("It is slow.")
+        ...     print(len(said))
+        0
+        1
+        0
+    """
+
+    def __init__(self) -> None:
+        self._given: set[str] = set()
+
+    def warn(self, message: str, about: str = "") -> None:
+        """Warn as :func:`warn` does. Messages ``about`` one thing count as one."""
+        if (about or message) in self._given:
+            return
+        with warnings.catch_warnings(record=True) as said:
+            warn(message)
+        for x in said:
+            self._given.add(about or message)
+            warnings.showwarning(x.message, x.category, x.filename, x.lineno)

@@ -368,16 +368,15 @@ added to the next input. Use sign.
             return f"{caller}: {verdict.reason}. {verdict.cure}{hint}"
         return f"{caller}: {verdict.reason}: {needs.because}. {cure}"
 
-    may_warn = False
+    once, may_warn = warning.Once(), False
 
     def check_length(d: int) -> None:
-        nonlocal may_warn
         verdict = judge(compressor, needs, max(d, 1))
         if verdict.kind == "refused":
             raise ValueError(format_verdict(verdict))
         if verdict.kind == "warned" and may_warn:
-            may_warn = False
-            warning.warn(format_verdict(verdict).replace(_UNSAFE_HINT, _QUIET_HINT))
+            doubt = format_verdict(verdict).replace(_UNSAFE_HINT, _QUIET_HINT)
+            once.warn(doubt, about=name)
 
     if unsafe or name == published:
         return lambda d: None

@@ -1,7 +1,6 @@
 """Compressed means in parts: each worker averages one part of the vector for all."""
 
 import contextlib
-import functools
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -401,7 +400,7 @@ def _warn_if_flat(n: int, elements: int, itemsize: int, nbytes: int, name: str) 
     ring = 2 * (n - 1) / n * itemsize / local
     hierarchical = 2 * (nodes - 1) * nbytes / elements
     if flat >= ring:
-        _warn_once(
+        _once.warn(
             f"c_lp_s: the axis spans {nodes} nodes of {local} devices. On this axis a "
             f"flat exchange of {name} sends {flat:.2f} bytes per element through each "
             f"device's network card, no less than a ring all-reduce, {ring:.2f}. An "
@@ -410,4 +409,4 @@ def _warn_if_flat(n: int, elements: int, itemsize: int, nbytes: int, name: str) 
         )
 
 
-_warn_once = functools.cache(warning.warn)
+_once = warning.Once()

@@ -15,6 +15,7 @@ from jax.sharding import PartitionSpec as P
 import bagua_jax
 from bagua_jax import Workers, _storage, aggregators, saving, worker_local
 from bagua_jax import compressors as C
+from bagua_jax._internal import warning
 from bagua_jax.algorithms import REGISTRY, Memory
 
 pytestmark = pytest.mark.quick
@@ -252,7 +253,9 @@ def test_a_device_stores_no_more_than_it_uses(case, expected):
         ("bytegrad", 10**9, (8, 8), []),
     ],
 )
-def test_a_step_that_wastes_a_gigabyte_says_so_once(case, size, owners, wasted):
+def test_a_step_that_wastes_a_gigabyte_says_so_once(
+    case, size, owners, wasted, monkeypatch
+):
     workers = Workers.abstract((8, 8))
     tx = transform(case, workers.axis_name, owners)
     grads = [jax.ShapeDtypeStruct((64, size), jnp.float32)] * 2
@@ -260,7 +263,7 @@ def test_a_step_that_wastes_a_gigabyte_says_so_once(case, size, owners, wasted):
     def steps(g):
         return tx.update(g, tx.update(g, tx.init(g), g)[1], g)
 
-    _storage._warn_once.cache_clear()
+    monkeypatch.setattr(_storage, "_once", warning.Once())
     with warnings.catch_warnings(record=True, action="always") as said:
         jax.eval_shape(workers.spmd(steps, workers.spec), grads)
     for warned, gigabytes in zip(said, wasted, strict=True):

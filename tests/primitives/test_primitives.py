@@ -21,6 +21,7 @@ from oracles.scatter_reduce import c_lp_s as oracle_c_lp_s
 
 import bagua_jax
 from bagua_jax import Workers, buckets, compressors, primitives, topologies, wire
+from bagua_jax._internal import warning
 from bagua_jax.compressors import REGISTRY
 from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
 from bagua_jax.primitives import Errors
@@ -1011,7 +1012,7 @@ def test_c_lp_s_uses_one_all_to_all_and_one_all_gather_with_any_compressor():
         (np.arange(64) // 16, True),
     ],
 )
-def test_a_flat_exchange_over_nodes_warns_once(nodes, warns):
+def test_a_flat_exchange_over_nodes_warns_once(nodes, warns, monkeypatch):
     workers = Workers.abstract(64)
 
     def program(x):
@@ -1027,7 +1028,7 @@ def test_a_flat_exchange_over_nodes_warns_once(nodes, warns):
                 traced.trace(jax.ShapeDtypeStruct((64, 64 * 1024), jnp.float32))
         return [str(w.message) for w in caught]
 
-    primitives.scatter_reduce._warn_once.cache_clear()
+    monkeypatch.setattr(primitives.scatter_reduce, "_once", warning.Once())
     messages = trace()
     assert len(messages) == warns and trace() == []
     if warns:

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import ArrayLike
 
+from bagua_jax._internal.old_versions import factors
 from bagua_jax._internal.old_versions.runs import checkpoints
 from bagua_jax.experiments._step import devices, stepping
 from bagua_jax.experiments._step.federated.agreement import average
@@ -121,6 +122,7 @@ class Population:
         elif self.store:
             self.store.load(lambda path: read(f".clients{path}"))
         values: dict[str, ArrayLike] = {**to_arrays(like.cohort)}
+        unread = factors.recut(unread, values)
         for leaf in roles.leaves:
             if leaf.path not in values:  # it has no elements
                 continue

@@ -111,6 +111,11 @@ def require_within(
     """
     if _is_traced(value):
         return
+    if getattr(value, "size", 1) != 1:
+        raise ValueError(
+            f"{caller}: {name} must be one number, got an array of shape "
+            f"{value.shape}. Make one call for each value."
+        )
     try:
         above = value > low if open_below else value >= low
         below = value <= high if closed_above else value < high

@@ -146,6 +146,8 @@ def _make_model(setting: _Setting, options: dict[str, Any]) -> _Model:
     options.pop("seed", None)
     if options.get("memory") is None:  # the default, as a resolved config has it
         options.pop("memory", None)
+    shared = options.keys() & {"bucket_bytes", "warmup_steps"}
+    arguments.require_options(setting.name, **{k: options[k] for k in shared})
     _require(not options.pop("warmup_steps", 0))
     _require(options.pop("bucket_bytes", math.inf) >= 4 * setting.d)
     make = COVERED[setting.name]
@@ -158,7 +160,7 @@ def _make_model(setting: _Setting, options: dict[str, Any]) -> _Model:
     else:
         arguments.require_options(setting.name, **options)
     bound.apply_defaults()
-    if topology := bound.arguments.get("topology"):
+    if (topology := bound.arguments.get("topology")) is not None:
         options["topology"] = topologies.resolve(topology, setting.n, setting.name)
         with warnings.catch_warnings(action="ignore"):  # as in `_message_model`
             _by_name.with_sgd(setting.name, options, 1.0)  # it refuses a wrong graph

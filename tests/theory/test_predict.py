@@ -128,7 +128,7 @@ MESSAGES = {
     "delayed_choco": SLOWLY,
     "diana": {},
     "ef21": {},
-    "ef21_sgdm": {},
+    "ef21_sgdm": {"momentum": 0.9},
     "low_precision_decentralized": {},
 }
 CODES = [
@@ -197,6 +197,23 @@ def test_predict_raises_the_same_errors_as_the_algorithm():
         refused += bool(due)
         assert found == due, (name, options)
     assert refused >= 28
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "option"),
+    [
+        ("choco_sgd", {"compressor": compressors.identity()}, "consensus_step_size"),
+        ("diloco", {"local_steps": 2}, "outer_momentum"),
+        ("local_sgd", {}, "local_steps"),
+        ("local_sgd", {"local_steps": 2}, "warmup_steps"),
+        ("gradient_allreduce", {}, "bucket_bytes"),
+        ("decentralized", {}, "topology"),
+    ],
+)
+def test_an_array_for_one_value_is_refused_by_its_name(name, options, option):
+    options = options | {option: np.array([0.05, 0.1])}
+    with pytest.raises(ValueError, match=f"{option} must be"):
+        theory.predict(name, PROBLEM, options, learning_rate=0.1)
 
 
 def test_local_steps_have_no_closed_form_with_momentum_or_unequal_workers():

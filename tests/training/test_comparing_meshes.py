@@ -11,11 +11,11 @@ from jax.sharding import PartitionSpec as P
 
 import bagua_jax
 from bagua_jax import Workers, compare
+from bagua_jax._internal.workarounds import sharded_products
 from bagua_jax.algorithms import bytegrad, local_sgd
 
 pytestmark = [
     pytest.mark.skipif(jax.__version_info__ >= (0, 12, 2), reason="XLA is mended"),
-    # With both axes as workers, exchange= would avoid the fault.
     pytest.mark.filterwarnings("ignore:.*the batch is also divided over"),
 ]
 
@@ -23,6 +23,12 @@ RNG = np.random.default_rng(0)
 X, W, Y = (np.float32(RNG.normal(size=s)) for s in [(8, 64), (64, 16), (8, 16)])
 LOSS = np.mean((X @ W - Y) ** 2)
 ROWS = P(("data", "fsdp"), "model")
+
+
+@pytest.fixture(autouse=True)
+def unprotected(monkeypatch):
+    """Let ``exchange=`` meet the fault, as a compressed step in a shard_map can."""
+    monkeypatch.setattr(sharded_products, "is_at_risk", lambda *_: False)
 
 
 def mesh_of(kind=AxisType.Auto):

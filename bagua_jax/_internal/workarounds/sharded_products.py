@@ -59,10 +59,7 @@ def product(
 
     def run(*xs):
         result = multiply(*xs, **params | {"out_sharding": first})
-        if first == asked:
-            return result
-        # Without the barrier, XLA would give the product the last of the two shardings.
-        return jax.sharding.reshard(propagation.entering(result), asked)
+        return result if first == asked else jax.sharding.reshard(result, asked)
 
     if not mesh.auto_axes:
         return run(*xs)

@@ -17,7 +17,7 @@ from bagua_jax import _guard, processes, resizing
 from bagua_jax._internal import debugging, facts, jaxprs, mesh_axes, placeholders
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._internal.extra_args import accepting
-from bagua_jax._internal.old_versions import layouts
+from bagua_jax._internal.old_versions import factors, layouts
 from bagua_jax._internal.precision import wide_dtype
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import REGISTRY
@@ -338,6 +338,11 @@ def _continued(
     )
     shape = (count,) if nodes is None else (nodes, count // nodes)
     before = plan._replace(types=_owned.types_on(shape, plan.types))
+    likes = {
+        k: jax.ShapeDtypeStruct((count, *x.shape[1:]), x.dtype)
+        for k, x in fresh.items()
+    }
+    saved = factors.recut(saved, likes)
     saved = layouts.to_own_parts(saved, _owned.types_on(shape, plan.types, (count,)))
     old = before.from_dict(saved, count, lambda x: x[0], error)
     _require_a_place(saved, [*fresh, *trees.names(plan.types)])

@@ -7,9 +7,9 @@ import pytest
 from flax import linen as nn
 
 from bagua_jax._internal.jaxprs import sizes
-from bagua_jax._internal.jaxprs.samples import dependence
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.tasks import _chunks, from_model
+from bagua_jax.training._rows.samples import dependence
 
 pytestmark = pytest.mark.quick
 

@@ -9,14 +9,14 @@ A form is a view: its jaxprs and equations are the same objects on every call.
 
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 from jax.core import ShapedArray
-from jax.extend.core import primitives
+from jax.extend.core import Primitive, primitives
 
 T = TypeVar("T")
 
@@ -225,6 +225,28 @@ def nested(eqn: Any) -> Known | Kernel | Unknown | None:
     return Unknown(name, is_new=name not in _CLOSED)
 
 
+def with_bodies(form: Known, bodies: Sequence[Body]) -> Known:
+    """Return a form with other bodies, in the order of its ``bodies``."""
+    if isinstance(form, Cond):
+        return replace(form, bodies=tuple(bodies))
+    if isinstance(form, While):
+        return replace(form, test=bodies[0], body=bodies[1])
+    return replace(form, body=bodies[0])
+
+
+def with_form(eqn: Any, form: Known) -> Any:
+    """Return an equation that :func:`nested` reads as another form.
+
+    JAX cannot run it. It serves walkers that build each form again.
+    """
+    return eqn.replace(primitive=_REWRITTEN, params={"form": form})
+
+
+def is_rewritten(eqn: Any) -> bool:
+    """Return whether an equation comes from :func:`with_form`."""
+    return eqn.primitive is _REWRITTEN
+
+
 def called(equation: Any) -> list[Any]:
     """Return the jaxprs inside an equation: loop bodies, branches and callees."""
     if isinstance(form := nested(equation), Known):
@@ -397,7 +419,11 @@ def _shard_map(eqn: Any) -> ShardMap:
     return ShardMap(body, params["mesh"], *specs, frozenset(axes), params["check_vma"])
 
 
+_REWRITTEN = Primitive("rewritten")
+_REWRITTEN.multiple_results = True
+
 _READERS: dict[str, Callable[[Any], Known | Kernel]] = {
+    _REWRITTEN.name: lambda eqn: eqn.params["form"],
     "jit": _jit,
     "closed_call": _call,
     "call": _call,

@@ -9,10 +9,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal.jaxprs import sizes
-from bagua_jax._internal.jaxprs.samples import dependence
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.training._per_worker import convolutions
+from bagua_jax.training._rows.samples import dependence
 
 _MAX_BYTES = 64 * 2**20  # of one array; a layer of ResNet-18 for 256 CIFAR images
 

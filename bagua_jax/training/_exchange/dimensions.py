@@ -6,11 +6,22 @@ however its terms are divided among the workers.
 
 import math
 from collections.abc import Sequence
-from typing import Any
-
-from bagua_jax.training._exchange.grid import Rows
+from typing import Any, NamedTuple
 
 _KEEP_RANK = {"slice", "dynamic_slice", "pad", "concatenate", "split", "tile"}
+
+
+class Rows(NamedTuple):
+    """The place of the batch's rows in an array.
+
+    Attributes:
+        axis: the dimension that is divided among the workers.
+        blocks: that dimension consists of this many blocks, and each block is divided
+            among the workers. It is 2 for ``P(("fsdp", "data"))`` with 2 along "fsdp".
+    """
+
+    axis: int
+    blocks: int = 1
 
 
 def shape_of(var: Any) -> tuple[int, ...]:

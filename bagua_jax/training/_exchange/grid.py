@@ -5,7 +5,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -16,21 +16,9 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax._internal import jaxprs, mesh_axes
 from bagua_jax._internal.mesh_axes import Layout, to_layout, to_spec
 from bagua_jax._internal.workarounds import sharded_products
+from bagua_jax.training._exchange.dimensions import Rows
 from bagua_jax.training._per_worker import meshes
 from bagua_jax.training.workers import Workers
-
-
-class Rows(NamedTuple):
-    """The place of the batch's rows in an array.
-
-    Attributes:
-        axis: the dimension that is divided among the workers.
-        blocks: that dimension consists of this many blocks, and each block is divided
-            among the workers. It is 2 for ``P(("fsdp", "data"))`` with 2 along "fsdp".
-    """
-
-    axis: int
-    blocks: int = 1
 
 
 def in_mesh_of(x: Any) -> contextlib.AbstractContextManager:

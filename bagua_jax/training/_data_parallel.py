@@ -52,8 +52,8 @@ def data_parallel(
             equal on all workers.
         donate: whether a step may overwrite the state that it gets.
         out: how scalar outputs are combined over the workers: ``"mean"``, or
-            ``"sum"``, for counts. By default they are averaged, and a sum over rows is
-            refused. Pass one string for all outputs after the state, or a
+            ``"sum"``, for counts. By default they are averaged, and a sum or an extreme
+            of rows is refused. Pass one string for all outputs after the state, or a
             tuple with a string or a tree of strings (a prefix) per output.
 
     Returns:
@@ -68,8 +68,9 @@ def data_parallel(
     Raises:
         ValueError: if the axis is not in the mesh; when the step is called, in the same
             cases as ``Workers.loop``; if the step trains and communicates nothing; if
-            a loss is divided by a worker's own count, without ``weight``; or if it
-            returns a sum over rows, without ``out``.
+            a loss is divided by the size of the whole batch, or by a worker's own count
+            without ``weight``; or if it returns a sum or an extreme of its rows,
+            without ``out``.
 
     Warns:
         UserWarning: in the first call, if all workers compute the same gradient, or
@@ -110,21 +111,25 @@ def data_parallel(
 
     def decorate(step: Callable[..., Any]) -> Any:
         name = getattr(step, "__name__", "train_step")
-        cached_loop: list[loops.Loop] = []
+        cached: dict[Any, loops.Loop] = {}  # by the structure of the inputs
         init_shapes: list[tuple] = []  # shapes of the arguments of init
+        first_args: list[tuple] = []  # those with which the first loop began
         own_ndims: list[int | None] = []
 
         def loop_for(state, inputs) -> loops.Loop:
-            if not cached_loop:
+            structure = jax.tree.structure(inputs)
+            if structure not in cached:
                 begin = (lambda state: state) if init is None else init
                 args = init_shapes[0] if init_shapes else (state,)
+                if cached:  # the state may have its worker axes already
+                    args = first_args[0]
                 if init is not None and not init_shapes:
                     raise ValueError(
                         "data_parallel: if init is passed, make the state with "
                         f"{name}.init(...)."
                     )
                 try:
-                    cached_loop.append(_make_loop(workers, begin, step, args, inputs))
+                    cached[structure] = _make_loop(workers, begin, step, args, inputs)
                 except TypeError as error:
                     if init is not None or not replication.has_unequal_axes(error):
                         raise
@@ -144,9 +149,11 @@ def data_parallel(
                     for note in getattr(error, "__notes__", ()):
                         cure.add_note(note)
                     raise cure from error
-                run.loop = cached_loop[0]
-                own_ndims[:] = _own_ndims(cached_loop[0])
-            return cached_loop[0]
+                first_args[:] = [jax.tree.map(loops.shape_of, args)]
+            if (loop := cached[structure]) is not getattr(run, "loop", None):
+                run.loop = loop
+                own_ndims[:] = _own_ndims(loop)
+            return loop
 
         def with_worker_axes(state, loop: loops.Loop):
             """Add worker axes to a state from a plain ``tx.init``, which has none."""

@@ -178,6 +178,13 @@ SUMS = {
     "half": lambda e, m, g: 0.5 * e.sum() + m.sum(),
     "halved": lambda e, m, g: 0.5 * e.sum(),
     "thousands": lambda e, m, g: e.sum() / 1000,
+    "bits": lambda e, m, g: e.sum() / jnp.log(2),
+    "product": lambda e, m, g: e[:, 0] @ e[:, 0],
+    "norm": lambda e, m, g: jnp.linalg.norm(e),
+    "loop": lambda e, m, g: jax.lax.scan(
+        lambda total, row: (total + row.mean(), None), 0 * e[0, 0], e
+    )[0],
+    "share": lambda e, m, g: e.sum(1).sum() / 12,
 }
 NO_SUMS = {
     "mean of sums": lambda e, m, g: e.sum(1).mean(),
@@ -208,6 +215,66 @@ def test_only_a_sum_over_rows_needs_out(devices, name):
     refusal = pytest.raises(ValueError, match="is a sum over a worker's rows")
     with refusal if name in SUMS else contextlib.nullcontext():
         assert lower(OTHER_LOSSES["mean"], (SUMS | NO_SUMS)[name], rows=3)
+
+
+EXTREMES = {
+    "max": lambda e: e.max(),
+    "range": lambda e: jnp.ptp(e.mean(1)),
+    "any": lambda e: (e > 1).any().astype(float),
+}
+
+
+@pytest.mark.parametrize("rows", [1, 3])
+@pytest.mark.parametrize("name", EXTREMES)
+def test_an_extreme_of_rows_is_not_averaged(devices, name, rows):
+    loss, extreme = OTHER_LOSSES["mean"], EXTREMES[name]
+    with pytest.raises(ValueError, match="maximum or a minimum .* jax.lax.pmax"):
+        lower(loss, lambda e, m, g: extreme(e), rows=rows)
+    assert lower(loss, lambda e, m, g: jax.lax.pmax(extreme(e), "data"), rows=rows)
+    assert lower(loss, lambda e, m, g: e.max(1).mean(), rows=rows)
+
+
+SHARES = {
+    "rows": lambda e, m: e.sum() / 20,
+    "tokens": lambda e, m: 0.5 * (e / 120).sum(),
+    "times the workers": lambda e, m: e.sum() / (len(e) * jax.lax.axis_size("data")),
+    "count": lambda e, m: (e * m).sum() / jnp.maximum(psum(m.sum()), 1),
+    "one term": lambda e, m: e.mean() + e.sum() / 20,
+}
+NO_SHARES = {
+    "own rows": lambda e, m: e.sum() / 5,
+    "four steps": lambda e, m: e.mean() / 4,
+    "corrected": lambda e, m: 4 * e.sum() / 20,
+    "summed": lambda e, m: psum(e.sum() / 20),
+    "mean count": lambda e, m: (e * m).sum() / jax.lax.pmean(m.sum(), "data"),
+}
+
+
+@pytest.mark.parametrize("name", SHARES | NO_SHARES)
+def test_a_loss_that_is_divided_by_all_rows_is_refused(devices, name):
+    loss = (SHARES | NO_SHARES)[name]
+    refusal = pytest.raises(ValueError, match="4 times too small")
+    with refusal if name in SHARES else contextlib.nullcontext():
+        assert lower(loss, rows=5)
+    assert lower(loss, then=lambda g, m: 4 * g, rows=5)
+
+
+def test_a_batch_may_gain_an_entry(devices):
+    mesh = jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])
+    gossip = decentralized(axis_name="data", topology="complete")
+    tx = optax.chain(optax.sgd(1.0), gossip)
+
+    @bagua_jax.data_parallel(mesh, axis="data")
+    def step(state, batch):
+        w, opt = state
+        loss = lambda w: jnp.mean(batch.get("mask", 1.0) * batch["x"] * w)  # noqa: E731
+        updates, opt = tx.update(bagua_jax.grad(loss, "data")(w), opt, w)
+        return w + updates, opt
+
+    state, x = (jnp.zeros(()), tx.init(jnp.zeros(()))), jnp.arange(8.0)
+    for batch in {"x": x}, {"x": x, "mask": 1.0 * (x < 4)}, {"x": x}:
+        state = step(state, batch)
+    assert step.loop.average(state)[0] == -(3.5 + 0.75 + 3.5)
 
 
 def test_bits_per_token_are_those_of_the_global_batch(devices):

@@ -5,6 +5,8 @@ A loss that was written for a global batch may mean something else on a part of 
 that compute it.
 """
 
+import contextlib
+import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -17,13 +19,15 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import jaxprs, replication, warning
 from bagua_jax._internal.jaxprs import forms, kinds
-from bagua_jax.training._per_worker import mapping, reductions
+from bagua_jax.training._per_worker import growth, mapping, reductions
 from bagua_jax.training._per_worker.specs import (
     batch_axis,
     leaf_names,
     shape_of,
     spec_leaves,
 )
+from bagua_jax.training._rows import totals
+from bagua_jax.training._rows.pairs import Unpaired
 
 _LOSS_MARKS = reductions.LOSS, reductions.WEIGHTED_LOSS
 
@@ -63,8 +67,10 @@ def check(
         for axis in [batch_axis(workers, spec)]
     ]
     state_leaves = len(jax.tree.leaves(args[0]))
-    found = reductions.find(traced.jaxpr, workers.axes, rows, state_leaves)
-    if found.divides_by_own_count:
+    is_batch = list(map(bool, rows))
+    if reductions.divides_by_own_count(
+        traced.jaxpr, workers.axes, is_batch, state_leaves
+    ):
         raise ValueError(
             f"{caller}: each worker divides its loss by its own count, such as the "
             "number of its tokens, so the mean over the workers is not the mean over "
@@ -72,15 +78,20 @@ def check(
             "arguments of the loss, or weight=1 if all workers should count the same; "
             + _GLOBAL_FIX
         )
+    counts = {x for x in rows if x}
+    found = _growth(workers, step, args, flat_specs, traced.jaxpr, counts)
+    if found.is_loss_a_share:
+        n = workers.num_workers
+        raise ValueError(
+            f"{caller}: each worker divides its loss by the size of the whole batch, "
+            f"and the gradients are then averaged, so they would be {n} times too "
+            "small. Return the mean over the worker's own rows. For a count of tokens, "
+            f"also pass value_and_grad(..., weight=count); {_GLOBAL_FIX}"
+        )
     is_state = jax.tree.structure(args[0]) == jax.tree.structure(traced.types)
     if caller == "data_parallel" and not is_state:
-        if out is None and _returned_sums(traced, found.sums, state_leaves):
-            longer = _with_more_rows(workers, step, args, flat_specs)
-            sizes = reductions.numbers_that_differ(traced.jaxpr, longer)
-            found = reductions.find(
-                traced.jaxpr, workers.axes, rows, state_leaves, sizes
-            )
-            _require_no_sum(_returned_sums(traced, found.sums, state_leaves))
+        if out is None:
+            _require_only_means(traced, found.kinds, state_leaves)
         for k in _returned_inputs(args, traced):
             raise ValueError(
                 f"data_parallel: argument {k} comes back from the step with different "
@@ -88,7 +99,7 @@ def check(
                 "argument: step((params, opt_state), batch). If that result is no "
                 f"state, return its leaves as a list; {_GLOBAL_FIX}"
             )
-    for doubt in _doubts(traced.jaxpr, workers.axes, {x for x in rows if x}):
+    for doubt in _doubts(traced.jaxpr, workers.axes, counts):
         warning.warn(f"{caller}: {doubt}")
 
 
@@ -106,46 +117,66 @@ def _require_no_training(workers: Any, jaxpr: Any, leaf: str, caller: str) -> No
         )
 
 
-def _with_more_rows(
-    workers: Any, step: Callable[..., Any], args: tuple, flat_specs: list
-) -> Any | None:
-    """Return the step's jaxpr for twice the rows, or ``None`` if it refuses them."""
+def _growth(
+    workers: Any,
+    step: Callable[..., Any],
+    args: tuple,
+    flat_specs: list,
+    jaxpr: Any,
+    rows: set[int],
+) -> growth.Found:
+    """Trace the step with more rows, to find what grows with them."""
 
-    def doubled(x, spec):
-        x, axis = shape_of(x), batch_axis(workers, spec)
-        shape = [2 * n if d == axis else n for d, n in enumerate(x.shape)]
-        return jax.ShapeDtypeStruct(shape, x.dtype)
+    def trace(times: int) -> Any:
+        def longer(x, spec):
+            x, axis = shape_of(x), batch_axis(workers, spec)
+            shape = [times * n if d == axis else n for d, n in enumerate(x.shape)]
+            return jax.ShapeDtypeStruct(shape, x.dtype)
 
-    leaves, structure = jax.tree.flatten(args)
-    longer = structure.unflatten(map(doubled, leaves, flat_specs))
-    try:
-        return mapping.trace(workers, step, longer, flat_specs).jaxpr
-    except Exception:  # a size is built in
-        return None
+        leaves, structure = jax.tree.flatten(args)
+        given = structure.unflatten(map(longer, leaves, flat_specs))
+        with warnings.catch_warnings(action="ignore"):  # the first trace gave them
+            return mapping.trace(workers, step, given, flat_specs).jaxpr
+
+    n = workers.num_workers
+    if not rows:
+        return growth.Found([""] * len(jaxpr.outvars), is_loss_a_share=False)
+    few = jaxpr
+    for scale in 1, 2:  # JAX traces one row in another way
+        try:
+            more = trace(2 * scale)
+        except Exception:  # a size is built in
+            break
+        with contextlib.suppress(Unpaired):
+            return growth.find(few, totals.of_traces(few, more), rows, n, scale)
+        few = more
+    return growth.find(jaxpr, totals.of_lengths(jaxpr, rows), rows, n)
 
 
-def _returned_sums(traced: Any, sums: Sequence[bool], state_leaves: int) -> list[str]:
-    """Name the outputs that are sums over rows, and would be averaged."""
-    outputs = zip(
-        leaf_names(traced.specs), jax.tree.leaves(traced.types), sums, strict=True
-    )
-    return [
-        name
-        for name, x, is_sum in [*outputs][state_leaves:]
-        if is_sum and not x.ndim and jnp.issubdtype(x.dtype, jnp.inexact)
-    ]
-
-
-def _require_no_sum(names: Sequence[str]) -> None:
-    for name in names:
-        raise ValueError(
-            f"data_parallel: output {name} is a sum over a worker's rows, and "
-            "numbers are averaged over the workers by default. Pass out='sum' to "
-            "sum it over the workers, out='mean' to average it, or a tuple with "
-            "one of them for each output after the state. If it is the loss, "
-            "return a mean over rows, because the gradient is that of the workers' "
-            f"mean; {_GLOBAL_FIX}"
-        )
+def _require_only_means(traced: Any, kinds: Sequence[str], state_leaves: int) -> None:
+    """Refuse a sum or an extreme of a worker's rows that would be averaged."""
+    names = leaf_names(traced.specs)
+    types = jax.tree.leaves(traced.types)
+    outputs = zip(names, types, spec_leaves(traced.specs), kinds, strict=True)
+    for name, x, spec, kind in [*outputs][state_leaves:]:
+        if spec == P() or x.ndim or not jnp.issubdtype(x.dtype, jnp.inexact):
+            continue
+        if kind == "sum":
+            raise ValueError(
+                f"data_parallel: output {name} is a sum over a worker's rows, and "
+                "numbers are averaged over the workers by default. Pass out='sum' to "
+                "sum it over the workers, out='mean' to average it, or a tuple with "
+                "one of them for each output after the state. If it is the loss, "
+                "return a mean over rows, because the gradient is that of the workers' "
+                f"mean; {_GLOBAL_FIX}"
+            )
+        if kind == "extreme":
+            raise ValueError(
+                f"data_parallel: output {name} is computed from a maximum or a minimum "
+                "of a worker's rows, and numbers are averaged over the workers by "
+                "default. Reduce it over the workers in the step, with jax.lax.pmax or "
+                "pmin, or pass out='mean' to average it."
+            )
 
 
 def _returned_inputs(args: tuple, traced: Any) -> list[int]:

@@ -17,6 +17,35 @@ Read = Callable[[str], np.ndarray | None]
 _PART = "non_trainable_variables"  # of a state tree; it is also saved with weights only
 
 
+class Origin:
+    """Whether a model was restored before it was wrapped, and so without our arrays.
+
+    ``load_model`` skips them, and its model does not know its file.
+    """
+
+    def __init__(self, model: Any, caller: str, has_arrays: bool):
+        self._model = model
+        self._caller = caller
+        has_trained_here = model.train_function is not None
+        self._may_lack_arrays = has_arrays and not has_trained_here
+
+    def accept(self) -> None:
+        """Note that the model has got the arrays, or should go on without them."""
+        self._may_lack_arrays = False
+
+    def require_whole(self) -> None:
+        """Raise ``ValueError`` before the first step, if the arrays may be lost."""
+        optimizer = self._model.optimizer
+        if self._may_lack_arrays and _fetch(optimizer.iterations.value).any():
+            raise ValueError(
+                f"{self._caller}: the model's optimizer was restored in the middle of "
+                "a run, but not the state of the workers, which would be lost. Call "
+                f"model.load_weights(file) after {self._caller}, also for the file "
+                "of load_model. That works for a plain model's file, too."
+            )
+        self.accept()
+
+
 def attach(
     model: Any,
     name: str,
@@ -24,7 +53,7 @@ def attach(
     save: Callable[[], Mapping[str, Any]],
     load: Callable[[Read], None],
     has_arrays: bool = True,
-) -> None:
+) -> Origin:
     """Add arrays to all that Keras saves of a model. Other models ignore them.
 
     Args:
@@ -35,6 +64,7 @@ def attach(
         load: called whenever Keras loads the model's variables.
         has_arrays: whether ``save`` returns any after the first step.
     """
+    origin = Origin(model, caller, has_arrays)
 
     def save_own_variables(store):
         for key, x in save().items():
@@ -59,8 +89,8 @@ def attach(
                 f"{caller}: this state tree is from the middle of a run, but has only "
                 "the model's variables, so the state of the workers would be lost. "
                 "Save with model.save_weights or keras.callbacks.OrbaxCheckpoint, and "
-                "resume with model.load_weights. To go on without that state, call "
-                f"set_state_tree before {caller}, or leave out 'optimizer_variables'."
+                "resume with model.load_weights. To go on without that state, leave "
+                "out 'optimizer_variables'."
             )
         type(model).set_state_tree(model, state_tree)
 
@@ -71,6 +101,7 @@ def attach(
             type(model).load_weights(model, filepath, *args, **kwargs)
         finally:
             model.set_state_tree = set_state_tree
+        origin.accept()
         for tree in trees:
             type(model).set_state_tree(model, tree)
             if texts := _texts(filepath, tree, name):
@@ -84,6 +115,7 @@ def attach(
     object.__setattr__(model, f"_{name}", layer)
     model.get_state_tree, model.load_weights = get_state_tree, load_weights
     model.set_state_tree = set_state_tree
+    return origin
 
 
 def _is_in_mid_run(tree: Mapping[str, Any]) -> bool:

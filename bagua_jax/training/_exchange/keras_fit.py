@@ -66,6 +66,7 @@ def adopt(
                 "exchanged: the model's trainable variables have changed. Call "
                 "bagua_jax.exchanged(model, ...) again after freezing or adding layers."
             )
+        origin.require_whole()
         type(model).make_train_function(model, *args, **kwargs)
 
     def train_step(state: Any, data: Any) -> Any:
@@ -132,11 +133,11 @@ def adopt(
             )
         return result
 
-    model.train_step, model.train_function = train_step, None
-    model.make_train_function = make_train_function
-    _keras_files.attach(
+    origin = _keras_files.attach(
         model, "bagua_exchange", "exchanged", kept.save, kept.load, bool(kept.cells)
     )
+    model.train_step, model.train_function = train_step, None
+    model.make_train_function = make_train_function
     return model
 
 

@@ -69,7 +69,10 @@ def find(
         return keeps(p, k) or is_narrower or is_point or not reads(p, p)
 
     def decays(k: int) -> bool:
-        return bool((new[k].scaled & ~new[k].mixed) >> k & 1)
+        # The loss may read a statistic of gradients, which then reaches itself again.
+        is_of_gradients = k in weights and k not in used.trained
+        mixed = 0 if is_of_gradients else new[k].mixed
+        return bool((new[k].scaled & ~mixed) >> k & 1)
 
     def is_beside_model(k: int) -> bool:
         others = [p for p in readers.get(k, ()) if p not in groups[k]]

@@ -101,7 +101,7 @@ class _Reader:
         if any(var.aval.shape for var in eqn.outvars if _is_float(var)):
             xs = list(map(_as_factor, eqn.invars, xs)) if _is_product(eqn) else xs
         result = self._result(eqn.primitive.name, xs)
-        if _drops_sign(eqn):
+        if _drops_sign(eqn, xs):
             result = dataclasses.replace(result, is_gradient=False)
         return [result if _is_float(var) else Uses() for var in eqn.outvars]
 
@@ -130,10 +130,11 @@ def _as_factor(var: Any, x: Uses) -> Uses:
     return x if var.aval.shape else Uses(is_gradient=x.is_gradient)
 
 
-def _drops_sign(eqn: Any) -> bool:
+def _drops_sign(eqn: Any, xs: list[Uses]) -> bool:
+    """Return whether a result stays the same if all gradients change their signs."""
     name = eqn.primitive.name
     is_even = name == "integer_pow" and eqn.params["y"] % 2 == 0
-    is_square = name == "mul" and eqn.invars[0] is eqn.invars[1]
+    is_square = name in ("mul", "dot_general") and all(x.is_gradient for x in xs)
     return name in ("abs", "square") or is_even or is_square
 
 

@@ -20,6 +20,7 @@ from jax.sharding import NamedSharding
 from bagua_jax import processes
 from bagua_jax._internal import placeholders
 from bagua_jax._internal.old_versions import (
+    counter_shares,
     formats,
     layouts,
     pickles,
@@ -222,8 +223,9 @@ def _from_leaves(stored: Any, like: Any) -> Any:
             [stored[name] for name in names] if set(names) == set(stored) else stored
         )
     if type(leaves) in (list, tuple) and all(hasattr(x, "dtype") for x in leaves):
-        older = layouts.forms(shuffled_blocks.without_names(like))
-        forms = [jax.tree.flatten(form) for form in (*layouts.forms(like), *older)]
+        with_shares = counter_shares.without_names(like)
+        versions = like, with_shares, shuffled_blocks.without_names(with_shares)
+        forms = [jax.tree.flatten(form) for x in versions for form in layouts.forms(x)]
         if forms := [form for form in forms if len(form[0]) == len(leaves)]:
             closest = max(forms, key=lambda form: sum(map(_is_alike, form[0], leaves)))
             return closest[1].unflatten(leaves)
@@ -367,6 +369,7 @@ def _restore_tree(
         elif not (np.shape(x) or _is_key(x)):
             arrays[path] = _narrowed(arrays[path], likes[path])
     arrays = shuffled_blocks.reordered(arrays, like)
+    arrays = counter_shares.converted(arrays, like)
     for own in _local_paths(like, "each", likes.keys() & arrays):
         arrays = states.for_each_worker(arrays, {path: likes[path] for path in own})
     likes = _with_stored_rows(likes, arrays, like)

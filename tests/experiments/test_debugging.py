@@ -370,12 +370,12 @@ def test_a_static_argument_of_a_local_step_gets_its_cure():
         new = bagua_jax.local_training(step, method, Workers.simulate(2), **options)
         new.trace(jnp.ones(20), X, *more)
 
-    def step(w, x, rows):
-        return w - x[:rows].mean(0)
+    def step(w, x, columns):
+        return w - x[:, :columns].mean()
 
     with pytest.raises(IndexError, match="functools.partial"):
         train(step, 2)
-    train(functools.partial(step, rows=2))
+    train(functools.partial(step, columns=2))
 
 
 def test_python_is_told_keywords(capsys):

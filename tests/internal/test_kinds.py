@@ -14,13 +14,13 @@ from jax.sharding import Mesh, NamedSharding
 
 import bagua_jax
 from bagua_jax._internal.in_optax import effects
-from bagua_jax._internal.jaxprs import forms, kinds, offsets, samples
+from bagua_jax._internal.jaxprs import kinds, offsets
 from bagua_jax.algorithms import local_sgd
 from bagua_jax.theory._proofs import program
 from bagua_jax.training._exchange import interpreter, linearity, sums, weights
 from bagua_jax.training._local.analysis import marks, uses
-from bagua_jax.training._local.checks import shard_rows
-from bagua_jax.training._per_worker import reductions
+from bagua_jax.training._per_worker import growth
+from bagua_jax.training._rows import reading, samples, totals
 
 CLASSIFIED = set().union(*(x for x in vars(kinds).values() if type(x) is frozenset))
 # An analysis has a rule for the single primitive, or treats it as unknown.
@@ -149,7 +149,7 @@ def samples_stay_apart(same):
     assert samples.dependence(lambda x: same(x)[::-1], jnp.ones(9), 2)
 
 
-def the_global_batch_size_is_noticed(same):
+def a_sum_counts_n_times(same):
     step = bagua_jax.local_training(
         lambda w, x: (w - x.mean(0), same((x @ w).sum()) / 32),
         local_sgd(axis_name="workers", local_steps=2),
@@ -157,8 +157,7 @@ def the_global_batch_size_is_noticed(same):
         params=lambda s: s,
         batch_axes=0,
     )
-    with pytest.raises(ValueError, match="divides a sum by"):
-        step.trace(jnp.ones(3), jnp.ones((32, 3)))
+    assert step(jnp.ones(3), jnp.ones((32, 3)))[1].tolist() == [3] * 4
 
 
 def a_sum_is_found(same):
@@ -167,8 +166,8 @@ def a_sum_is_found(same):
     step = jax.shard_map(
         total, mesh=mesh, in_specs=jax.P("data"), out_specs=jax.P("data")
     )
-    jaxpr = jax.make_jaxpr(step)(jnp.ones(6)).jaxpr
-    assert reductions.find(jaxpr, ["data"], [3], 0).sums == [True]
+    few, more = (jax.make_jaxpr(step)(jnp.ones(rows)).jaxpr for rows in (6, 12))
+    assert growth.find(few, totals.of_traces(few, more), {3}, 2).kinds == ["sum"]
 
 
 def a_gradient_stays_linear(same):
@@ -185,11 +184,12 @@ def a_weight_is_trained(same):
 
 def each_index_reads_its_row(same):
     def pick(x, labels):
-        return same(x)[same(jnp.arange(4)), labels]
+        return same(x)[same(jnp.arange(len(x))), labels]
 
-    body = forms.Body.of(jax.make_jaxpr(pick)(np.ones((4, 3)), np.zeros(4, int)))
-    rows = [frozenset([-2]), frozenset([-1])]
-    assert not shard_rows._mixing(body, rows, {"data"})
+    few, more = (
+        jax.make_jaxpr(pick)(np.ones((k, 3)), np.zeros(k, int)) for k in (4, 8)
+    )
+    assert not reading.read(few, more, 2).outputs[0].problem
 
 
 @pytest.mark.parametrize("identity", IDENTITIES)
@@ -200,7 +200,7 @@ def each_index_reads_its_row(same):
         an_optimizer_descends,
         differences_are_sent,
         samples_stay_apart,
-        the_global_batch_size_is_noticed,
+        a_sum_counts_n_times,
         a_sum_is_found,
         a_gradient_stays_linear,
         a_weight_is_trained,

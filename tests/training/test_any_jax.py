@@ -82,7 +82,7 @@ def _train_step(form, state, x, key):
     return {"params": state["params"] - gradient}, gradient
 
 
-def _check_local_steps(form, noise="own"):
+def _check_local_steps(form, noise="own", **options):
     """Each worker's gradient is that of its rows, with its index in every draw."""
 
     @jax.jit
@@ -93,7 +93,8 @@ def _check_local_steps(form, noise="own"):
         plain = (lambda f, *args: f(*args)) if form is _custom_vjp else form
         return jax.grad(functools.partial(_loss, plain))(W, rows, KEY, layer)
 
-    step = wrap(functools.partial(_train_step, form), 2, diloco(4), noise=noise)
+    train_step = functools.partial(_train_step, form)
+    step = wrap(train_step, 2, diloco(4), noise=noise, **options)
     found = step({"params": W}, X, KEY)[1]
     for i, rows in enumerate(np.split(X, 2)):
         assert distance(found[i], right(i, rows)) < 1e-5
@@ -153,8 +154,10 @@ def unknown(request, each_jax, monkeypatch):  # noqa: F811
 @pytest.mark.usefixtures("unknown")
 def test_local_steps_refuse_an_unknown_primitive_with_a_draw():
     with pytest.raises(ValueError, match="'successor'.*noise=.equal."):
-        _check_local_steps(_scan)
-    _check_local_steps(_scan, noise="equal")
+        _check_local_steps(_scan, written_for="worker")
+    _check_local_steps(_scan, noise="equal", written_for="worker")
+    with pytest.raises(ValueError, match='successor.*written_for="worker"'):
+        _check_local_steps(_scan, noise="equal")  # its sums cannot be changed
 
 
 @pytest.mark.release_except("jit-today")

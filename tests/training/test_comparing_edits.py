@@ -202,8 +202,10 @@ RIGHT = {
     "shard_map, chain, adam, JAX sums": "4 times the mean",
     "local, -": "",
     "local, -, background": "",
-    "local, -, counts": "as a sum over the workers",
-    "local, -, pairs, unused share": r"\['pairs'\], .*\['spread'\] differ, because",
+    "local, -, counts": "",
+    "local, -, sum loss": "",
+    "local, -, global size": "",
+    "local, -, pairs, unused share": r"The result \[1\]\['spread'\] differs, because",
 }
 
 
@@ -283,7 +285,6 @@ WRONG = {
     "shard_map, chain, JAX sums": "0.25 times .* multiply SGD's learning rate by 4",
     "shard_map, bytegrad, JAX sums": "multiply SGD's learning rate by 4",
     "shard_map, bytegrad, JAX sums, mean in loss": "are compressed, .* by bytegrad",
-    "local, -, sum loss": "0.25 times .* a sum over rows",
     "local, -, dropout, fixed key": 'same random numbers .* noise="all"',
     "local, -, whole batch": "the same gradient",
     "local, -, whole batch, dropout": "gets the whole batch",
@@ -297,7 +298,7 @@ WRONG = {
     "pmap, none",
     "data_parallel, gradients, whole batch, dropout",
     "shard_map, bytegrad, JAX sums, mean in loss",
-    "local, -, sum loss",
+    "local, -, whole batch",
 )
 @pytest.mark.parametrize("case", WRONG)
 def test_a_wrong_edit_is_different_with_its_cause(case):
@@ -309,9 +310,6 @@ def test_a_wrong_edit_is_different_with_its_cause(case):
 
 REFUSED = {
     "local, -, forgets one, dropout": r"trains state\['params'\]\[2\].*params=",
-    "local, -, global share, pairs": "divides a sum by 24",
-    "local, -, global size": "divides a sum by 24",
-    "local, -, global size, dropout, statistics, adam": "divides a sum by 24",
 }
 
 
@@ -415,7 +413,9 @@ def test_a_compressor_that_is_exact_on_equal_rows_is_named_as_the_cause():
 
 @pytest.mark.release_except("1-equal")
 @pytest.mark.parametrize(("factor", "verdict"), [(1, "equal"), (2, "different")])
-def test_a_log_may_differ_only_as_the_plain_step_does_on_fewer_rows(factor, verdict):
+def test_a_log_of_a_step_for_one_worker_may_differ_only_as_on_fewer_rows(
+    factor, verdict
+):
     def make(factor):
         def step(w, x):
             loss, grad = jax.value_and_grad(lambda w: jnp.mean((x @ w) ** 2))(w)
@@ -426,7 +426,7 @@ def test_a_log_may_differ_only_as_the_plain_step_does_on_fewer_rows(factor, verd
 
     workers = Workers.on(mesh_of(), "data")
     new = bagua_jax.local_training(
-        make(factor), EVERY_STEP, workers, params=lambda w: w
+        make(factor), EVERY_STEP, workers, params=lambda w: w, written_for="worker"
     )
     said = compare(make(1), new, PARAMS[0], sharded(ROWS))
     assert re.match(rf"{verdict}: .*\['pairs'\] differs", said), said

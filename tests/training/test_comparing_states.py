@@ -266,6 +266,11 @@ def test_counts_of_a_workers_own_rows_are_not_blamed():
     step = bagua_jax.local_training(plain, EVERY_STEP, workers, params=select)
     state = {"params": PARAMS, "counts": np.zeros(6, np.int32)}
     said = compare(plain, step, state, sharded(ROWS))
+    assert said.splitlines()[0].endswith(" at most."), said
+    step = bagua_jax.local_training(
+        plain, EVERY_STEP, workers, params=select, written_for="worker"
+    )
+    said = compare(plain, step, state, sharded(ROWS))
     assert re.match(r"equal: .* own part of these sums: \[0\]\['counts'\]\.", said), (
         said
     )

@@ -381,6 +381,7 @@ def local_step(n, is_plain, background):
         params=lambda state: state.params,
         batch_axes=0,
         background=background,
+        not_finite="undo",
     )
 
 

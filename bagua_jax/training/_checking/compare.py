@@ -20,7 +20,6 @@ from bagua_jax.training._checking import (
     worst_arrays,
 )
 from bagua_jax.training._checking.comparison import Comparison, Rules
-from bagua_jax.training._checking.rehearsal import with_whole_counters
 from bagua_jax.training._checking.rows import Rows
 from bagua_jax.training._checking.steps import Results, Step
 from bagua_jax.training._local.state.layout import is_local_state
@@ -124,7 +123,6 @@ def compare(
     inputs = batch, *others
     states = matching.states_of(state, plain_step, new_step, inputs)
     with jax.transfer_guard("allow"):
-        states = states[0], with_whole_counters(new_step, states[1])
         if reason := _describe_unequal_start(*states):
             return f"different: {reason}"
         steps = Step(plain_step, states[0], inputs), Step(new_step, states[1], inputs)

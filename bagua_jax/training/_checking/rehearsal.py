@@ -9,12 +9,10 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from bagua_jax.training._checking.arrays import Path
 from bagua_jax.training._local import step
 from bagua_jax.training._local.analysis import batches
-from bagua_jax.training._local.arrays import placing, trees
+from bagua_jax.training._local.arrays import trees
 from bagua_jax.training._local.state.layout import is_local_state
 from bagua_jax.training._local.step import LocalStep
 from bagua_jax.training._local.variant import split_inputs
@@ -38,9 +36,7 @@ class Call(NamedTuple):
 
     def divided(self) -> list[batches.Input]:
         """Say for each input how the workers divide it."""
-        form, types = split_inputs(self.inputs, self.named)[1]
-        axes = self.step._settings.batch_axes
-        return batches.divide(list(types), form, axes, self.step.workers)
+        return self.step._settings.divide(split_inputs(self.inputs, self.named)[1])
 
     def of_worker(self) -> tuple[Any, Any, tuple, dict]:
         """Return the step that each worker runs, the types of its state, and inputs."""
@@ -61,21 +57,6 @@ class Call(NamedTuple):
     def _paths(self) -> list[Path]:
         form = self.step._layout.ordinary.form
         return form.pick(trees.paths(form.structure))
-
-
-def with_whole_counters(function: Any, state: Any) -> Any:
-    """Give each worker the total of a counter of rows, as the stand-ins start with."""
-    if not (isinstance(function, LocalStep) and is_local_state(state)):
-        return state
-    found = function._variants.find(state)
-    each, form = trees.flatten(found.state["each"])
-    if counters := found.layout.ties.counters:
-        totals = found.layout.average(found.layout.unwrap(found.state))
-        for k in counters:
-            total = np.broadcast_to(placing.fetch(totals[k]), np.shape(each[k]))
-            each[k] = placing.put(total, found.layout.at_home.each[k])
-        return {**found.state, "each": form.unflatten(each)}
-    return state
 
 
 class Rehearsal:
@@ -123,10 +104,10 @@ class Rehearsal:
             metrics=settings.metrics,
             noise=settings.noise,
             batch_axes=settings.batch_axes,
+            written_for=settings.written_for,
             donate=False,
             background=False,  # it gives the same numbers, and its bytes can be counted
             not_finite="undo" if settings.undoes else "report",
-            has_counters=False,  # each worker's change is compared, from the same start
         )
         self._stand_ins[original] = stand_in
         if is_local_state(state):

@@ -222,7 +222,7 @@ def _require_none_unfrozen(
     names = new.ordinary.form.names()
     unfrozen = [
         k
-        for k in variant.advanced - explained - new.ties.counters
+        for k in variant.advanced - explained - new.ties.totals
         if new.ordinary.types[k].shape and trees.is_float(new.ordinary.types[k])
         if new.workers.shape[0] > 1 and not was_stacked.get(names[k], True)
     ]

@@ -21,9 +21,10 @@ def local_training(
     metrics: Literal["each", "mean"] = "each",
     noise: Literal["own", "all", "equal"] = "own",
     batch_axes: Any = None,
+    written_for: Literal["batch", "worker", "pmap"] | None = None,
     donate: bool = True,
     background: bool = False,
-    not_finite: Literal["undo", "report"] = "undo",
+    not_finite: Literal["report", "undo"] = "report",
 ) -> LocalStep:
     r"""Let each worker run a training step on its own state and its own rows.
 
@@ -32,8 +33,10 @@ def local_training(
         x_i \leftarrow \mathrm{algorithm}(x_1, \dots, x_n)
 
     s_i is the state of worker i, x_i its parameters, and b_i its 1/n of the batch.
-    Masks, statistics, clipping and the optimizer are therefore local to a worker. A
-    batch size that is built into the step must be that of one worker.
+    A worker computes what the plain step would compute if all workers had its rows. So
+    each sum over rows counts n times, and the step keeps the constants that it has for
+    the whole batch. Masks, statistics, clipping and the optimizer are local to a
+    worker. Rows may meet only in sums, means and extremes; see ``written_for``.
 
     Adam and Lion normalize each worker's noisier gradient, and so move the model up to
     sqrt(n) times more slowly than in the plain step. Tune their learning rate again.
@@ -59,14 +62,22 @@ def local_training(
         personal: selects in the same way the weights that each worker trains alone,
             such as its own head. They are not exchanged, even if ``params`` has them.
         metrics: with ``"each"``, other outputs that differ between workers are [n,
-            ...], and nothing is sent. ``"mean"`` averages them in every step, and
-            joins those that have the rows of the batch, such as predictions.
+            ...], and nothing is sent. Their mean estimates the plain step's number,
+            also for a sum or a count. ``"mean"`` averages them in every step, and joins
+            those that have the rows of the batch, such as predictions. An output that
+            the loop passes in again needs ``"mean"``.
         noise: with ``"own"``, each worker has its own random draws if their key changes
             from step to step; with ``"all"`` always; with ``"equal"`` never.
         batch_axes: the dimension along which inputs are divided. An integer applies to
             all inputs except scalars and keys. A tuple has an integer, ``None`` (not
             divided) or a tree of them for each input. By default, an input is divided
             along the dimension that is sharded over the workers' axis.
+        written_for: by default, the step is one for the whole batch. ``"worker"`` says
+            that it is right for one worker's rows, and runs it as written, even if its
+            rows meet, as in mixup, experts or a contrastive loss. ``"pmap"`` does the
+            same for inputs [workers, ...], of which each worker gets one entry.
+            ``"batch"`` is the default, but does not ask whether a batch with one row
+            for each device is one of ``pmap``.
         donate: whether a step may overwrite the workers' state that it gets. After
             Ctrl-C that state is valid in both cases.
         background: whether the algorithm's state and its exchanges are on the host,
@@ -74,9 +85,12 @@ def local_training(
             algorithm with a delay, such as ``streaming_diloco``, hides the link. The
             numbers are the same. Every process must then make this call.
             For simulated workers it changes nothing.
-        not_finite: with ``"undo"``, a worker keeps the old values of elements that its
-            step has made infinite or NaN. ``"report"`` only warns, and raises before
-            they are sent. It is for steps that guard themselves, and is faster on CPUs.
+        not_finite: what happens if a step makes a worker's parameters infinite or NaN.
+            With ``"report"``, all workers stop before they are sent; in the background,
+            when the result of that exchange is needed. A step that guards itself, as
+            with ``optax.apply_if_finite``, goes on. With ``"undo"``, the worker keeps
+            the old values of these elements, in its moments too. That costs a pass over
+            the state in every step.
 
     Returns:
         The step. ``step(state, *inputs)`` accepts an ordinary state at first, and
@@ -89,10 +103,10 @@ def local_training(
         TypeError: if an argument has the wrong type, or ``params`` is missing.
         ValueError: if ``background=True`` finds no address for gloo. In the first call,
             if the algorithm needs gradients, if no input is divided, if the step does
-            not return the state, or if the result would be wrong: the step has the
-            global batch size built in, trains weights that are not selected, or undoes
-            an exchange; an input may or may not belong to the batch; processes pass
-            different weights or global batches. Later, if the loop drops the new state.
+            not return the state, or if the result would be wrong: its rows meet, it
+            trains weights that are not selected, or it undoes an exchange; processes
+            pass different weights or global batches. Later, if the loop drops the new
+            state, or passes in an output that has a worker axis.
         RuntimeError: in a later call, if an exchange has failed in the background, or
             if an earlier call has overwritten the state.
         FloatingPointError: see ``not_finite``.
@@ -104,7 +118,8 @@ def local_training(
         RuntimeWarning: if a worker computes parameters that are not finite.
 
     Communication:
-        The same as ``algorithm``; each device exchanges its own shard.
+        The same as ``algorithm``; each device exchanges its own shard. With
+        ``not_finite="report"``, each exchange begins with one flag from each worker.
 
     Notes:
         The algorithm sees a complex leaf as a real one, [..., 2]. If the step accepts
@@ -118,11 +133,16 @@ def local_training(
         that compute the model from their own copy, and would undo an exchange:
         ``cocob``, ``sam``, ``madgrad`` and ``mechanize``.
 
+        **The law** needs two traces of the step. A step that cannot be traced with the
+        whole batch runs as written. Micro-batches are made of a worker's own rows, so
+        the law holds for them up to the order of the batch. ``arange(B) / B``, as for
+        stratified times, covers its whole range on each worker. An extreme over rows is
+        that of the worker's rows.
+
         **A shard_map over the workers' axis** runs all its shards inside each of the n
-        workers, so a shard has n times fewer examples. That changes mixup, local
-        negatives and local batch statistics, so these are refused. To keep the
-        shards, and for experts, put the workers on a mesh axis that the step does not
-        name.
+        workers, so a shard has n times fewer examples. Statistics of one shard are
+        therefore refused. To keep the shards, and for experts, put the workers on a
+        mesh axis that the step does not name, and pass ``written_for="worker"``.
 
         **Statistics** among ``params`` are averaged without the outer optimizer and
         without compression: each ``nnx.BatchStat``, and all arrays that the traced step
@@ -145,7 +165,10 @@ def local_training(
     caller = "local_training"
     checks.require_choice(caller, "metrics", metrics, ("each", "mean"))
     checks.require_choice(caller, "noise", noise, ("own", "all", "equal"))
-    checks.require_choice(caller, "not_finite", not_finite, ("undo", "report"))
+    checks.require_choice(caller, "not_finite", not_finite, ("report", "undo"))
+    if written_for is not None:
+        choices = "batch", "worker", "pmap"
+        checks.require_choice(caller, "written_for", written_for, choices)
     if not isinstance(background, bool):
         raise _wrong_type("background", "True or False", background)
     is_keras = keras_fit.is_model(train_step)
@@ -170,6 +193,7 @@ def local_training(
         metrics=metrics,
         noise=noise,
         batch_axes=batch_axes,
+        written_for=written_for,
         donate=donate,
         background=background,
         not_finite=not_finite,

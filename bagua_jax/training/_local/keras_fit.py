@@ -6,13 +6,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal import warning
+from bagua_jax._internal.old_versions import counter_shares
 from bagua_jax.primitives._agreement import checksum
 from bagua_jax.training import _keras_batches, _keras_files
-from bagua_jax.training._local.arrays import placing
 from bagua_jax.training._local.state.layout import LocalState
 from bagua_jax.training._local.step import LocalStep
 from bagua_jax.training._local.variant import warn_that_calls_count
@@ -50,9 +49,7 @@ class LocalFit(LocalStep):
             options["params"] = lambda state: state[0]
         if options["batch_axes"] is None:
             options["batch_axes"] = 0
-        super().__init__(
-            model.train_step, algorithm, workers, **options, has_counters=False
-        )
+        super().__init__(model.train_step, algorithm, workers, **options)
         self._model = model
         self._state: LocalState | None = None
         self._restored: Any = None  # a state, or its leaves, until the next step
@@ -60,18 +57,16 @@ class LocalFit(LocalStep):
         self._is_ahead = False  # whether the workers have taken steps since then
         self._steps, self._frequent = 0, 0  # since then; averages after a single step
         self._logs: dict[str, Any] = {}
-        # Of each integer metric, the part of its total that the workers do not hold.
-        self._rests: dict[int, np.ndarray] = {}
         # The name of the second method depends on the version of Keras.
         self._sync_name = (
             "state_sync" if hasattr(model, "state_sync") else "jax_state_sync"
         )
         model.make_train_function = self._install
         setattr(model, self._sync_name, self._sync)
-        model.train_function = None
-        _keras_files.attach(
+        self._origin = _keras_files.attach(
             model, "bagua_local_training", "local_training", self._save, self._load
         )
+        model.train_function = None
 
     @property
     def state(self) -> LocalState | None:
@@ -87,6 +82,7 @@ class LocalFit(LocalStep):
             self._sync()
             self._state = None
         self._restored, self._shown = state, None
+        self._origin.accept()
 
     def _install(self, force: bool = False) -> None:
         model = self._model
@@ -95,6 +91,7 @@ class LocalFit(LocalStep):
                 "local_training: steps_per_execution must be 1, got "
                 f"{model.steps_per_execution}. Compile the model without it."
             )
+        self._origin.require_whole()
         if model.train_function is None:  # compiled again, maybe with other variables
             self._state = None
             self._variants.clear()
@@ -113,8 +110,6 @@ class LocalFit(LocalStep):
             batch = _keras_batches.even(batch, n, "local_training")
         if is_new:
             self._state, self._is_ahead = self._take(variables, batch), True
-            counts = self._counts(self._state).items()
-            self._rests = {k: placing.fetch(variables[3][k]) - x for k, x in counts}
         if all(np.size(x) for x in jax.tree.leaves(batch)):
             logs, self._state = self(self._state, batch)
             self._logs = jax.tree.map(_own_mean, logs)
@@ -123,28 +118,30 @@ class LocalFit(LocalStep):
 
     def _take(self, variables: Any, batch: Any) -> LocalState:
         """Return the workers' state, with the changes that Keras has made."""
-        own = self._scale_sums(variables, 1 / self.workers.shape[0])
         state = self._state
         if self._restored is not None:
-            state = self._resume(self._restored, self.init(own, batch))
+            state = self._resume(self._restored, self.init(variables, batch))
             self._restored = None
         elif state is None:
-            return self.init(own, batch)
+            return self.init(variables, batch)
         if self._shown is None:  # Keras has only reset its metrics for the epoch
-            return self.replace(state, lambda old: (*old[:3], own[3]))
+            return self.replace(state, lambda old: (*old[:3], variables[3]))
         is_same = _checksums(variables) == self._shown
-        is_same = jax.tree.structure(own).unflatten(is_same.tolist())
+        is_same = jax.tree.structure(variables).unflatten(is_same.tolist())
+
+        def keep(old, new, is_same):
+            return old if is_same else new
 
         def change(old):
-            return jax.tree.map(lambda a, b, same: a if same else b, old, own, is_same)
+            return jax.tree.map(keep, old, variables, is_same)
 
         return self.replace(state, change)
 
     def _resume(self, restored: Any, like: LocalState) -> LocalState:
         """Convert a restored state, or its leaves."""
         try:
-            leaves = jax.tree.leaves(restored)
-            return self.resize(jax.tree.structure(like).unflatten(leaves), like)
+            state = counter_shares.from_leaves(jax.tree.leaves(restored), like)
+            return self.resize(state, like)
         except ValueError as error:
             raise ValueError(
                 "local_training: the restored state of the workers belongs to another "
@@ -158,13 +155,7 @@ class LocalFit(LocalStep):
         """Set the model's variables, as its ``state_sync`` does."""
         model = self._model
         if self._is_ahead and self._state is not None:
-            variables = self._scale_sums(
-                self.average(self._state), self.workers.shape[0]
-            )
-            metrics = variables[3]
-            for k, x in self._counts(self._state).items():
-                total = np.asarray(x + self._rests[k], metrics[k].dtype)
-                metrics[k] = metrics[k] * 0 + total  # in the same sharding
+            variables = self.average(self._state)
             self._shown, self._is_ahead = _checksums(variables), False
             self._hand_back(variables)
             self._warn_if_frequent()
@@ -189,24 +180,6 @@ class LocalFit(LocalStep):
             leaves = map(read, map(str, itertools.count()))
             self._restored = list(itertools.takewhile(lambda x: x is not None, leaves))
             self._shown = checksums
-
-    def _counts(self, state: LocalState) -> dict[int, np.ndarray]:
-        """Add up the workers' integer metrics, whose mean would be rounded."""
-        n, found = self.workers.shape[0], {}
-        for k, v in enumerate(self._model.metrics_variables):
-            x = state["each"][3][k]
-            if v.aggregation == "sum" and jnp.issubdtype(x.dtype, jnp.integer):
-                found[k] = np.broadcast_to(placing.fetch(x), (n, *v.shape)).sum(0)
-        return found
-
-    def _scale_sums(self, variables: Any, factor: float) -> Any:
-        """Convert between the metrics' totals on one worker and on all workers."""
-        pairs = zip(variables[3], self._model.metrics_variables, strict=True)
-        scaled = [
-            (x * factor).astype(x.dtype) if v.aggregation == "sum" else x
-            for x, v in pairs
-        ]
-        return (*variables[:3], scaled)
 
     def _warn_if_frequent(self) -> None:
         self._frequent = self._frequent + 1 if self._steps == 1 else 0

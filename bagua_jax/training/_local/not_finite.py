@@ -2,6 +2,7 @@
 
 import collections
 import functools
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -9,17 +10,22 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import remainders, warning
 from bagua_jax._internal.workarounds import fusion
 from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors import numerics
 from bagua_jax.training._local.analysis.ties import Ties
-from bagua_jax.training._local.arrays import trees
+from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.endings import Ending, Tape
+from bagua_jax.training._local.state.layout import Layout
 
 # Copying smaller parameters costs less than compiling the end of their step twice.
 _LARGE_SIZE = 2**14
+# Between exchanges, a step looks at a few small arrays, only to name the call.
+_SAMPLED_ARRAYS = 4
+_SAMPLED_SIZE = 2**12
 _UNDONE = (
     "It keeps their old values, so the other workers are not affected. If this "
     "repeats, check its data and the learning rate."
@@ -173,10 +179,43 @@ def _undo_ending(
     )
 
 
-@jax.jit(inline=True)
-def is_in(arrays: Sequence[jax.Array]) -> jax.Array:
-    """Return [] bool: whether any element of these arrays is not finite."""
+def in_sample(params: Sequence[jax.Array]) -> jax.Array:
+    """Return [] bool: whether a sample of one worker's parameters is not finite.
+
+    A NaN in the loss reaches nearly all elements, so the sample usually shows it.
+    """
+    smallest = sorted(params, key=lambda x: x.size)[:_SAMPLED_ARRAYS]
+    # Behind the barrier, XLA reads the new arrays, and needs no copy of the old ones.
+    parts = [
+        x if x.size <= _SAMPLED_SIZE else x[(0,) * x.ndim]
+        for x in lax.optimization_barrier(smallest)
+    ]
+    return _is_in(parts)
+
+
+def _is_in(arrays: Sequence[jax.Array]) -> jax.Array:
     return ~functools.reduce(jnp.logical_and, map(numerics.all_finite, arrays))
+
+
+def of_workers(layout: Layout, each: Sequence[jax.Array]) -> jax.Array:
+    """Return [n] bool: whether any parameter of each worker is not finite.
+
+    Nothing is sent between workers.
+    """
+    masters = [
+        placing.put(each[k], layout.shardings.each[k]) for k in layout.ties.masters
+    ]
+    mesh = layout.workers.mesh
+    with placing.context(mesh):
+        return _checker(placing.named(mesh, P(layout.workers.axes[0])))(masters)
+
+
+@functools.cache
+def _checker(sharding: Any) -> Any:
+    def find_not_finite(arrays):  # the name of the program in profiles
+        return jax.vmap(_is_in)(arrays)
+
+    return jax.jit(find_not_finite, out_shardings=sharding)
 
 
 def before_undoing(results: tuple[Any, Any, jax.Array]) -> tuple[Any, Any, jax.Array]:
@@ -185,36 +224,46 @@ def before_undoing(results: tuple[Any, Any, jax.Array]) -> tuple[Any, Any, jax.A
     return arrays, others, jnp.where(failed, jnp.nan, 0)
 
 
-def refusal(who: str) -> FloatingPointError:
-    """Describe why parameters that were not restored are not averaged."""
-    return FloatingPointError(
-        f"local_training: the parameters of {who} are not finite, and must not reach "
-        'the other workers. With not_finite="report" the step must guard itself, as '
-        "with optax.apply_if_finite. Start again from a checkpoint, with such a guard "
-        'or with not_finite="undo".'
-    )
-
-
 class Watch:
     """Warns about the workers' flags from a step, without waiting for them."""
 
     def __init__(self, undoes: bool):
+        self.has_stopped = False  # whether the last check has raised
         self._outcome = _UNDONE if undoes else _REPORTED
-        self._last: Any = None
         self._calls = 0
+        self._checked = 0  # the last call in which all parameters were finite
+        self._first: dict[int, int] = {}  # each worker's first known failure since then
         self._pending: collections.deque[tuple[int, Any]] = collections.deque()
         self._failures: collections.Counter[int] = collections.Counter()
 
     def add(self, failed: jax.Array) -> None:
         """Take the flags of a step, and report those of the steps that have ended."""
-        self._calls, self._last = self._calls + 1, failed
+        self._calls += 1
         self._pending.append((self._calls, failed))
         self.report(wait=False)
 
-    def require_finite(self) -> None:
-        """Wait for the last step, and raise if a worker of this process has failed."""
-        if workers := sorted(_true_at(self._last)):
-            raise refusal(f"worker {', '.join(map(str, workers))}")
+    def require_finite(self, failed: np.ndarray, call: int) -> None:
+        """Raise ``FloatingPointError`` if a call's check has found such workers."""
+        self.has_stopped = bool(failed.any())
+        if not self.has_stopped:
+            self._checked = call
+            self._first = {w: first for w, first in self._first.items() if first > call}
+            return
+        self.report(wait=True)
+        workers = np.flatnonzero(failed).tolist()
+        first = min(self._first.get(worker, math.inf) for worker in workers)
+        when = f"in call {min(first, call)}"
+        if first > call > self._checked + 1:
+            when = f"between call {self._checked + 1} and call {call}"
+        rest = "step.average(state) now returns the mean of the other workers."
+        if failed.all():
+            rest = "Start again from a checkpoint."
+        raise FloatingPointError(
+            f"local_training: {when}, worker {', '.join(map(str, workers))} computed "
+            "parameters that are not finite. They were not sent. Let the step skip "
+            'such updates with optax.apply_if_finite, or pass not_finite="undo". '
+            + rest
+        )
 
     def report(self, wait: bool) -> None:
         """Warn at the 1st, 2nd, 4th, ... failure of each worker of this process."""
@@ -222,6 +271,7 @@ class Watch:
             call, failed = self._pending.popleft()
             for worker in sorted(_true_at(failed)):
                 self._failures[worker] += 1
+                self._first.setdefault(worker, call)
                 if (count := self._failures[worker]).bit_count() == 1:
                     warning.warn(
                         f"local_training: in call {call}, worker {worker} computed "

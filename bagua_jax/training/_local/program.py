@@ -1,5 +1,6 @@
 """The compiled program: each worker's step, then the algorithm."""
 
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -27,10 +28,12 @@ class Program:
         jitted: ``(arrays, inputs) -> (arrays, other outputs, failed)``. ``failed`` is
             [n] bool, as in :func:`.not_finite.undo`.
         alone: the same without the algorithm, for arrays without its state.
+        keeping: the same as ``alone``, but it does not overwrite the parameters.
         inputs: the inputs that it takes.
         shardings: of these inputs, on the layout's ``home``.
         forks: as in :class:`.marks.Flow`, until the first run has checked them.
         result: puts the outputs together.
+        stacked_shapes: the shapes of the other outputs that have a worker axis.
     """
 
     def __init__(
@@ -59,9 +62,16 @@ class Program:
             else:
                 _require_no_rows(types[size:], found.outputs[size:], inputs)
             self._shapes = [x.shape for x in types[size:]]
+        others = [*zip(traced.jaxpr.out_avals, _differs(found.outputs), strict=True)]
+        self.stacked_shapes = [
+            (layout.workers.shape[0], *x.shape)
+            for x, differs in others[len(layout.stacked) :]
+            if differs and trace_whole is None
+        ]
         home = None if layout.home is layout.workers.mesh else layout.home
         self.jitted = self._jit(donate, home, exchanges=True)
         self.alone = self._jit(donate, home, exchanges=False)
+        self.keeping = _Keeping(self.alone, layout, donate)
         self._on_auto_axes = {x: self._jit(donate, None, x) for x in (False, True)}
 
     def debug(self, arrays: Arrays, inputs: list, *, exchanges: bool) -> tuple:
@@ -113,8 +123,11 @@ class Program:
         self, arrays: Arrays, inputs: list, exchanges: bool
     ) -> tuple[Arrays, list, jax.Array]:
         layout, old, size = self._layout, arrays.each, len(arrays.each)
+        n = layout.workers.shape[0]
         inputs = [
-            placing.split(x, *given.cut, layout.workers.shape[0]) if given.cut else x
+            placing.split(x, *given.cut, n).reshape(n, *given.own.shape)
+            if given.cut
+            else x
             for x, given in zip(inputs, self.inputs, strict=True)
         ]
         failed, *outputs = self._on_each_worker([*old, *inputs])
@@ -147,7 +160,7 @@ class Program:
         if self._undoes:
             new, failed = not_finite.undo(old, new, layout.stacked, groups, tape)
         else:
-            failed = not_finite.is_in([new[k] for k in layout.ties.masters])
+            failed = not_finite.in_sample([new[k] for k in layout.ties.masters])
         return [failed, *new, *outputs[len(old) :]]
 
     def _on_each_worker(self, args: list) -> list:
@@ -196,6 +209,35 @@ class Program:
         return [own.get(k, x) for k, x in enumerate(arrays)]
 
 
+class _Keeping:
+    """Runs a program ``(arrays, inputs)`` that may overwrite all but the parameters."""
+
+    def __init__(self, program: Any, layout: Layout, donate: bool):
+        self._kept = {*itertools.chain(layout.params.indices, *layout.ties.copies)}
+
+        # JAX pairs donated arrays with the first outputs of their shape.
+        def local_training(others, kept, inputs):
+            arrays, *results = program(self._joined(others, kept), inputs)
+            return *self._split(arrays), results
+
+        self._jitted = jax.jit(local_training, donate_argnums=(0,) * donate)
+
+    def __call__(self, arrays: Arrays, inputs: list) -> tuple:
+        others, kept, results = self._jitted(*self._split(arrays), inputs)
+        return self._joined(others, kept), *results
+
+    def lower(self, arrays: Arrays, inputs: list) -> jax.stages.Lowered:
+        """Lower the program."""
+        return self._jitted.lower(*self._split(arrays), inputs)
+
+    def _split(self, arrays: Arrays) -> tuple[Arrays, dict[int, Any]]:
+        others = [None if k in self._kept else x for k, x in enumerate(arrays.each)]
+        return arrays._replace(each=others), {k: arrays.each[k] for k in self._kept}
+
+    def _joined(self, others: Arrays, kept: dict[int, Any]) -> Arrays:
+        return others._replace(each=[kept.get(k, x) for k, x in enumerate(others.each)])
+
+
 def _differs(found: Sequence[int]) -> list[bool]:
     return [bool(mark & marks.DIFFERS) for mark in found]
 
@@ -203,7 +245,7 @@ def _differs(found: Sequence[int]) -> list[bool]:
 def _require_no_rows(types: Sequence[Any], found: Sequence[int], inputs: list[Input]):
     """Refuse outputs that would be averaged, although they may be a batch's rows."""
     divided = [x for x in inputs if x.own.shape != x.whole.shape]
-    rows = {x.own.shape[x.cut[0]] for x in divided if x.cut}
+    rows = {x.own.shape[x.cut[0]] for x in divided if x.cut and x.own.ndim > x.cut[0]}
     for x, differs in zip(types, _differs(found), strict=True):
         if differs and rows & set(x.shape):
             raise ValueError(

@@ -8,21 +8,35 @@ from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
 import jax
+import numpy as np
 import optax
 
 from bagua_jax._internal import checks, debugging, warning
+from bagua_jax._internal.old_versions import counter_shares
 from bagua_jax.training._local import not_finite, trained
 from bagua_jax.training._local.analysis import batches, tracing
 from bagua_jax.training._local.arrays import objects, placing, trees
 from bagua_jax.training._local.background import host
-from bagua_jax.training._local.background.runner import Runner
+from bagua_jax.training._local.background.runner import Call, Runner
 from bagua_jax.training._local.background.waiting import Exchanges
-from bagua_jax.training._local.checks import dropped, equal_arrays, forks, probes
+from bagua_jax.training._local.checks import (
+    dropped,
+    equal_arrays,
+    fed_back,
+    forks,
+    probes,
+)
 from bagua_jax.training._local.dispatch import Found, Variants
 from bagua_jax.training._local.not_finite import Watch
 from bagua_jax.training._local.program import Program
 from bagua_jax.training._local.repeating import FlatState, LastCall
-from bagua_jax.training._local.state import changing, editing, interrupts, selection
+from bagua_jax.training._local.state import (
+    changing,
+    editing,
+    interrupts,
+    restoring,
+    selection,
+)
 from bagua_jax.training._local.state.layout import (
     Arrays,
     Layout,
@@ -77,12 +91,11 @@ class LocalStep:
         metrics: str,
         noise: str,
         batch_axes: Any,
+        written_for: str | None,
         donate: bool,
         background: bool,
         not_finite: str,
-        has_counters: bool = True,
     ):
-        """Without ``has_counters``, the caller adds up the counters of rows itself."""
         self.workers = workers
         self.draws: dict[str, set[str]] = {"own": set(), "equal": set()}
         self._donate = donate
@@ -100,21 +113,23 @@ class LocalStep:
             metrics=metrics,
             noise=noise if workers.shape[0] > 1 else "equal",
             batch_axes=batch_axes,
+            written_for=written_for,
             donate=donate,
             undoes=self._undoes,
             host=self._host,
             exchanges=self._exchanges,
             draws=self.draws,
             checks=trained.Checks(algorithm, workers),
-            counters={} if has_counters else None,
         )
         self._variants = Variants(self._settings)
         self._started: Arrays | None = None  # weak references to the result of `init`
+        self._first_totals: dict[str, Any] = {}  # of that result, until the next step
         self._last_call = LastCall()
         self._calls = 0
         self._edited: list[int] = []  # calls in a row after which weights were edited
         self._restarts = dropped.Restarts()
         self._last_others: list[weakref.ref] | None = None  # of the last call
+        self._last_program: tuple[Signature, list] | None = None  # see `fed_back`
 
     @_with_transfers
     def init(self, state: Any, /, *inputs: Any, **named: Any) -> LocalState:
@@ -144,9 +159,16 @@ class LocalStep:
     def _init(self, state: Any, inputs: tuple, named: dict) -> LocalState:
         started = self._start(state, inputs, named)
         layout = self._layout
+        self._watch.has_stopped = False
+        if self._runner:
+            self._runner.forget()
         arrays = layout.arrays(started)
         if all(isinstance(x, jax.Array) for x in arrays.each):
             self._started = jax.tree.map(weakref.ref, arrays)
+            self._first_totals = {
+                name: placing.fetch(arrays.each[k])[(0,) * layout.stacked[k]]
+                for name, k in layout.totals.items()
+            }
             self._note_weights(layout, dict(enumerate(tracing.describe(state)[0])))
         return started
 
@@ -159,7 +181,7 @@ class LocalStep:
             the old one, or that after this step.
 
         Raises:
-            ValueError: if the results of three calls with this ordinary state were
+            ValueError: if the results of eight calls with this ordinary state were
                 dropped. To repeat one step, pass it the result of :meth:`init`.
             RuntimeError: if an earlier call has overwritten the state.
         """
@@ -184,6 +206,8 @@ class LocalStep:
     def _call(self, state: LocalState, inputs: tuple, named: dict) -> Any:
         flat = FlatState(state)
         flat.require_unused()
+        self._require_own_totals(state)
+        self._first_totals = {}
         if not self._donate:
             return self._step(flat, inputs, named, lambda new: None)
         with interrupts.rescuing(state) as keep:
@@ -216,8 +240,9 @@ class LocalStep:
             keep(new)
             return new
 
-        def train(arrays):
+        def train(arrays, keeps_params=False):
             jitted = program.alone if runner else program.jitted
+            jitted = program.keeping if keeps_params else jitted
             with placing.context(mesh):
                 if program.forks and placing.is_on_cpus(mesh):
                     lines, program.forks = program.forks, set()
@@ -226,19 +251,22 @@ class LocalStep:
                 if debugging.is_on():
                     jitted = functools.partial(program.debug, exchanges=not runner)
                 arrays, others[:], failed = jitted(arrays, given)
-            try:
-                self._watch.add(meshes.finished(failed, mesh))
-            except BaseException:  # such as from the handler of another signal
-                if runner is None:
-                    finish(arrays)
-                raise
+            wait(lambda: self._watch.add(meshes.finished(failed, mesh)))
             return arrays
 
+        # In the background, the rest of a step may wait for a process that has died.
+        postponed = interrupts.Postponed()
+        wait = operator.call if layout.is_apart else postponed.wait
         if runner is None:
-            new = finish(train(arrays))
+            arrays, verdicts = train(arrays), []
         else:
-            check = None if self._undoes else self._watch.require_finite
-            new = finish(runner(arrays, train, check))
+            arrays, verdicts = runner(arrays, Call(self._calls, train, wait))
+        new = finish(arrays)
+        postponed.release()
+        for call, failed in verdicts:
+            if runner and (failed := np.asarray(failed)).any():
+                runner.forget()
+            self._watch.require_finite(failed, call)
         if layout.users is not None:
             others = meshes.moved(others, layout.users)
         self._last_others = list(map(weakref.ref, others))
@@ -253,7 +281,9 @@ class LocalStep:
         """Lower a step as ``jax.jit(...).lower`` does, for ``wire.count``.
 
         With ``background=True`` this is the devices' program, which has no exchange.
-        Count the bytes of the same step without it.
+        Count the bytes of the same step without it. With ``not_finite="report"``, the
+        step runs this program in parts, and each exchange begins with one flag from
+        each worker, which this program lacks.
         """
         return self.trace(state, *inputs, **named).lower()
 
@@ -275,13 +305,14 @@ class LocalStep:
     def average(self, state: LocalState) -> Any:
         """Return the workers' mean as an ordinary state, in the trainer's shardings.
 
-        Integers are rounded, and keys are those of the first worker. A counter of rows
-        or tokens is the workers' total. NNX objects are new ones. The workers' state
-        does not change. Before the first step, an ordinary state is returned as it is.
+        Integers are rounded, and keys are those of the first worker. NNX objects are
+        new ones. The workers' state does not change. Before the first step, an ordinary
+        state is returned as it is.
 
         Raises:
-            FloatingPointError: with ``not_finite="report"``, if the mean parameters are
-                not finite.
+            FloatingPointError: with ``not_finite="report"``, if a worker's parameters
+                are not finite. After such an error, also from a step, the result is the
+                mean of the other workers.
 
         Communication:
             One all-reduce of all leaves that differ. Every process must call it.
@@ -292,14 +323,17 @@ class LocalStep:
         self._restarts.clear()
         self._watch.report(wait=True)
         require_unused("average", state)
+        self._require_own_totals(state)
         found = self._variants.find(state)
         layout = found.layout
-        means = layout.average(layout.unwrap(found.state))
+        arrays = layout.unwrap(found.state)
+        healthy = None
         if not self._undoes:
-            with placing.context(self.workers.mesh):
-                params = map(placing.put, *map(layout.pick, (means, layout.inner)))
-                if not_finite.is_in(list(params)):
-                    raise not_finite.refusal("a worker")
+            failed = placing.fetch(not_finite.of_workers(layout, arrays.each))
+            if failed.all() or (failed.any() and not self._watch.has_stopped):
+                self._watch.require_finite(failed, self._calls)
+            healthy = ~failed if failed.any() else None
+        means = layout.average(arrays, healthy)
         return found.ordinary.unflatten(selection.with_valid_variances(layout, means))
 
     @_with_transfers
@@ -339,6 +373,7 @@ class LocalStep:
                 "new_state."
             )
         require_unused("replace", state)
+        self._require_own_totals(state)
         self._restarts.clear()
         found = self._variants.find(state)
         old = found.layout.unwrap(found.state)
@@ -404,6 +439,7 @@ class LocalStep:
         _require_local_state("resize", like)
         self._exchanges.finish()  # see `background.gate`
         require_unused("resize", saved)
+        self._require_own_totals(saved)
         self._restarts.clear()
         found = self._variants.find(saved)
         saved = found.state
@@ -427,6 +463,7 @@ class LocalStep:
 
     def _start(self, state: Any, inputs: tuple, named: dict) -> LocalState:
         _require_outside_jit((state, inputs, named))
+        restoring.require_whole(state)
         arrays, ordinary = tracing.describe(state)
         _, signature = split_inputs(inputs, named)
         variant = self._variants.for_start(ordinary, signature)
@@ -434,16 +471,7 @@ class LocalStep:
             return self.abstract()
         self._exchanges.finish()  # see `background.gate`
         layout = variant.layout
-        n = self.workers.shape[0]
-        if uneven := {
-            k
-            for k in layout.ties.counters
-            if not layout.stacked[k] and not trees.is_float(layout.ordinary.types[k])
-            if (placing.fetch(arrays[k]) % n).any()  # so the workers' shares differ
-        }:
-            variant = self._variants.after(variant, layout.ordinary, uneven, signature)
-            layout = variant.layout
-        return self._variants.hand_out(layout.wrap(layout.start(arrays)), variant)
+        return self._variants.hand_out(layout.wrap(layout.start(arrays), True), variant)
 
     def _prepare(
         self, flat: FlatState, inputs: tuple, named: dict
@@ -453,9 +481,14 @@ class LocalStep:
         given, signature = split_inputs(inputs, named)
         variant = self._variants.candidates(flat.state["each"])[0]
         is_compiled = variant is self._variants.last and signature in variant.programs
+        if not is_compiled and self._last_program:
+            (form, types), shapes = self._last_program
+            if form == signature.form:
+                fed_back.require_none(form, types, signature.types, shapes)
         known = self._last_call.match(flat, variant) if is_compiled else None
         layout, arrays = known or self._accept(flat, signature)
         program = self._variants.last.programs[signature]
+        self._last_program = signature, program.stacked_shapes
         given = list(map(placing.put, given, program.shardings))
         return program, layout, (arrays, given)
 
@@ -505,6 +538,20 @@ class LocalStep:
         if not all(is_held.exchange) or len(is_held.each) != len(layout.stacked):
             return []
         return [k for k in layout.params.indices if not is_held.each[k]]
+
+    def _require_own_totals(self, state: LocalState) -> None:
+        """Refuse an earlier version's counters in the result of ``init``."""
+        if not self._first_totals:
+            return
+        found = self._variants.find(state)
+        each = found.layout.arrays(found.state).each
+        counters = {
+            name: (each[k], self._first_totals[name])
+            for name, k in found.layout.totals.items()
+            if name in self._first_totals
+        }
+        if counters:
+            counter_shares.refuse_mixed(state, counters, placing.fetch)
 
     def _note_weights(self, layout: Layout, arrays: dict[int, Any]) -> None:
         """Have the next step compare the weights that no exchange would make equal."""

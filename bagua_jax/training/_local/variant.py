@@ -15,17 +15,15 @@ from bagua_jax._storage import accepting_zeros
 from bagua_jax.training._local import trained
 from bagua_jax.training._local.analysis import (
     batches,
-    calling,
-    counters,
     marks,
+    own_rows,
     ties,
     tracing,
 )
 from bagua_jax.training._local.arrays import trees
 from bagua_jax.training._local.background.runner import Runner
 from bagua_jax.training._local.background.waiting import Exchanges
-from bagua_jax.training._local.checks import batch_size, selected, shard_rows
-from bagua_jax.training._local.checks import inputs as input_checks
+from bagua_jax.training._local.checks import selected
 from bagua_jax.training._local.program import Program
 from bagua_jax.training._local.state import selection
 from bagua_jax.training._local.state.layout import Layout, LocalState
@@ -55,16 +53,27 @@ class Settings:
     metrics: str
     noise: str
     batch_axes: Any
+    written_for: str | None
     donate: bool
     undoes: bool
     host: Any  # the mesh of the background, or None
     exchanges: Exchanges
     draws: dict[str, set[str]]
     checks: trained.Checks
-    # For the name of each array, whether it is a counter; None if none are looked for.
-    counters: dict[str, bool] | None
+    # For the name of each array, whether it counts the rows of all workers.
+    totals: dict[str, bool] = dataclasses.field(default_factory=dict)
     # Names of arrays, from all traces so far; see `uses`.
     buffers: set[str] = dataclasses.field(default_factory=set)
+
+    def runner(self, layout: Layout) -> Runner:
+        """Return a runner for the exchanges of a layout."""
+        return Runner(layout, self.exchanges, self.donate, guards=not self.undoes)
+
+    def divide(self, signature: "Signature") -> list[batches.Input]:
+        """Say for each input of a call how the workers divide it."""
+        form, types = signature
+        is_stacked = self.written_for == "pmap"
+        return batches.divide([*types], form, self.batch_axes, self.workers, is_stacked)
 
 
 class Signature(NamedTuple):
@@ -137,8 +146,8 @@ class Variant:
     def failure(self, ordinary: tracing.Ordinary, signature: Signature) -> str:
         """Return why the step cannot be traced with another state, or ``""``."""
         settings = self._settings
-        form, types = signature
-        inputs = batches.divide([*types], form, settings.batch_axes, settings.workers)
+        form = signature.form
+        inputs = settings.divide(signature)
         try:
             tracing.trace_own_rows(settings.train_step, ordinary, form, inputs)
         except (AttributeError, TypeError, ValueError) as error:
@@ -159,7 +168,7 @@ class Variant:
         if other is None or not other.fits(state):
             return self.layout  # which will refuse it
         if other not in self.runners:
-            self.runners[other] = Runner(other, settings.exchanges, settings.donate)
+            self.runners[other] = settings.runner(other)
             _warn_if_host_repeats(other, _CURE_OF_STATE)
         return other
 
@@ -175,11 +184,18 @@ class Variant:
         form = signature.form
         types = list(signature.types)
         given = layout.ordinary if layout else self.given
-        inputs = batches.divide(types, form, settings.batch_axes, settings.workers)
+        inputs = settings.divide(signature)
         args, _ = form.unflatten(types)
         params = layout.params if layout else self._find_params(given, args)
         traced, ordinary = tracing.trace_own_rows(step, given, form, inputs)
-        whole = tracing.with_all_rows(step, ordinary, form, types)
+        traced, whole, find_totals = own_rows.find(
+            traced,
+            inputs,
+            form,
+            settings.workers,
+            written_for=settings.written_for,
+            batch_axes=settings.batch_axes,
+        )
         names = ordinary.form.names()
         tied, undone = ties.find(traced.jaxpr, ordinary.types, params.indices)
         if earlier_ties:
@@ -196,13 +212,10 @@ class Variant:
             readings += trained.other_turns(form, read)
         averaged = settings.checks.only_averaged(ordinary, params, tied, readings)
         has_gradient = _indices([x.has_gradient for x in reading.made_of])
-        asked = {*range(len(names))} - weights - has_gradient
+        asked = tied.changed - weights - has_gradient
         tied = tied._replace(
             averaged=tied.averaged | averaged,
-            counters=self._counters(
-                names,
-                lambda: counters.find(traced.jaxpr, asked, len(names), inputs, whole),
-            ),
+            totals=self._totals(names, lambda: find_totals(asked)),
         )
         differing = _indices(layout.stacked) if layout else self.differing
         known = {*itertools.chain(params.indices, differing, *tied.copies)}
@@ -213,7 +226,6 @@ class Variant:
         settings.buffers.update(names[k] for k in reading.used.buffers - weights)
         unselected = _indices(stacked) - weights - self.personal
         if settings.workers.shape[0] > 1:
-            self._require_own_rows(traced.jaxpr, ordinary, form, inputs, whole)
             selected.require_lasting(ordinary, undone)
             left_out = reading.trained(weights) & unselected
             selected.require_none_left_out(ordinary, left_out)
@@ -247,39 +259,13 @@ class Variant:
         params = selection.find(self._settings.params, ordinary, args)
         return selection.without(params, self.personal)
 
-    def _counters(
-        self, names: list[str], find: Callable[[], set[int]]
-    ) -> frozenset[int]:
-        """Return the counters. For each array, the first trace decides."""
-        known = self._settings.counters
-        if known is None:
-            return frozenset()
+    def _totals(self, names: list[str], find: Callable[[], set[int]]) -> frozenset[int]:
+        """Return the counters of rows. For each array, the first trace decides."""
+        known = self._settings.totals
         if not known.keys() >= {*names}:
             found = find()
             known |= {name: k in found for k, name in enumerate(names)} | known
         return frozenset(k for k, name in enumerate(names) if known[name])
-
-    def _require_own_rows(
-        self,
-        jaxpr: Any,
-        ordinary: tracing.Ordinary,
-        form: trees.Form,
-        inputs: list[batches.Input],
-        whole: Callable[[], Any],
-    ) -> None:
-        """Refuse a step that is wrong for a part of the batch."""
-        settings = self._settings
-        workers = settings.workers
-
-        def accepts(inputs: list[batches.Input]) -> bool:
-            types = [x.own for x in inputs]
-            return calling.succeeds(
-                lambda: tracing.trace(settings.train_step, ordinary, form, types)
-            )
-
-        input_checks.require_settled(settings.batch_axes, inputs, form, jaxpr, accepts)
-        batch_size.require_none_built_in(jaxpr, inputs, workers.shape[0], whole)
-        shard_rows.check(jaxpr, ordinary.types, workers, whole)
 
     def _adopt(self, layout: Layout) -> None:
         """Take a layout, or its smaller form on the host, and warn of its faults."""
@@ -291,7 +277,7 @@ class Variant:
         _warn_if_host_repeats(layout, _CURE_OF_LAYOUT)
         # An exchange can be refused only if it is a program of its own.
         if settings.host is not None or not settings.undoes:
-            self.runners[layout] = Runner(layout, settings.exchanges, settings.donate)
+            self.runners[layout] = settings.runner(layout)
         layout.exchange.warn_if_repeated()
         names = layout.ordinary.form.names()
         self._warn_if_accumulating(names)

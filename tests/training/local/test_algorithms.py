@@ -108,6 +108,6 @@ def test_parts_of_the_state_can_have_their_own_algorithms():
 
 def test_steps_between_exchanges_do_not_round_the_parameters_again():
     """old + (new - old) would be 0."""
-    step = wrap(lambda s, x: {"params": x[0]}, 2)
+    step = wrap(lambda s, x: {"params": x.mean()}, 2)
     state = step({"params": jnp.float32(1e9)}, np.float32([1, 2]))
     assert state["each"]["params"].tolist() == [1, 2]

@@ -318,26 +318,26 @@ def test_a_slow_exchange_is_reported_once_and_changes_no_number(monkeypatch):
 def test_a_worker_that_is_only_reported_is_never_averaged_in(where, background):
     options = {"not_finite": "report", "background": background}
     step = make(streaming(local_steps=6, staleness=2), where, **options)
-    usual = make(streaming(local_steps=6, staleness=2), where)
+    usual = make(streaming(local_steps=6, staleness=2), where, not_finite="undo")
     assert distance(run(step), run(usual)) < 1e-5
     bad = np.float32([[0, np.nan, 0, 0]])
     with pytest.warns(RuntimeWarning, match="worker 1 computed.*step.replace"):
         state = run(step, rows=bad)
-        with pytest.raises(FloatingPointError, match="must guard itself"):
+        with pytest.raises(FloatingPointError, match="in call 13, worker 1 computed"):
             step.average(state)
         state = run(
             step, step.replace(state, lambda s: jax.tree.map(jnp.nan_to_num, s))
         )
         assert np.isfinite(distance(step.average(state), FIRST))
-        with pytest.raises(FloatingPointError, match="of worker 1 are not finite"):
-            run(step, rows=[ROWS[0], ROWS[1], *bad])
+        with pytest.raises(FloatingPointError, match="worker 1 .* were not sent"):
+            run(step, rows=[ROWS[0], ROWS[1], *bad, *ROWS[:2]])
 
 
 def test_a_step_that_only_reports_needs_no_more_memory_than_the_users():
     tx = optax.apply_if_finite(optax.adam(0.1), 3)
 
     def train_step(state, x):
-        grads = jax.grad(lambda w: jnp.tanh(x[0] * w @ w).sum())(state["params"])
+        grads = jax.grad(lambda w: jnp.tanh(x.mean() * w @ w).sum())(state["params"])
         updates, opt = tx.update(grads, state["opt"])
         return {"params": state["params"] + updates, "opt": opt}
 

@@ -103,7 +103,8 @@ def test_a_parameter_crosses_once_in_a_round_and_is_held_once(shape, crossed):
             crossed["down"].clear(), crossed["up"].clear()
         state = jax.block_until_ready(step(state, x))
     for shards in crossed.values():
-        assert sum(x.size * x.itemsize for x in shards) / shape[0] == 4 * SIZE
+        params = [x for x in shards if x.dtype != bool]  # not the flags for NaN
+        assert sum(x.size * x.itemsize for x in params) / shape[0] == 4 * SIZE
     assert bytes_of_a_host(state, shape[0]) < 16.5 and not arrivals._under_way
     exact = run(make(streaming(layers="layers"), shape, background=False))
     assert 0 < distance(state["each"], exact["each"]) < 2e-3

@@ -85,23 +85,23 @@ def test_the_metrics_of_nnx_keep_their_values():
     assert distance(found.compute(), [X[:, 0].mean(), (X.argmax(1) == 0).mean()]) < 1e-6
 
 
-OTHER_COUNTS = {
-    "read": lambda s, x: {
-        "count": s["count"] + len(x),
-        "mean": s["total"] / s["count"],
-    },
-    "built in": lambda s, x: {"count": s["count"] + 6},
-}
-
-
-@pytest.mark.parametrize("name", OTHER_COUNTS)
-def test_no_total_is_scaled_without_its_count(name):
+def test_a_step_reads_the_counts_of_all_workers():
     def train_step(state, x):
         new, loss = trained(state, x)
         total = state["total"] + x[:, 0].sum()
-        return new | OTHER_COUNTS[name](state, x) | {"total": total}, loss
+        counts = {"count": state["count"] + len(x), "built in": state["built in"] + 24}
+        return new | counts | {"total": total, "mean": total / counts["count"]}, loss
 
     step = wrap(train_step, 4, EVERY_STEP)
-    first = {"params": draw(5), "total": 0.0, "count": 0, "mean": 0.0}
-    found = step.average(run(step, first))
-    assert distance(found["total"] / found["count"], X[:, 0].mean()) < 1e-6
+    first = {"params": draw(5), "total": 0.0, "count": 0, "built in": 0, "mean": 0.0}
+    assert distance(step.average(run(step, first)), run(train_step, first)) < 1e-5
+
+
+def test_large_counts_are_averaged_exactly():
+    def train_step(state, x):
+        tokens = state["tokens"] + (x > 0).sum(dtype=jnp.uint32) * 9_999_991
+        return trained(state, x)[0] | {"tokens": tokens}, None
+
+    step = wrap(train_step, 3, EVERY_STEP)
+    first = {"params": draw(5), "tokens": np.uint32(2**31 + 1)}
+    assert step.average(run(step, first))["tokens"] == run(train_step, first)["tokens"]

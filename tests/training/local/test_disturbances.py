@@ -361,9 +361,10 @@ def time_out():
     ("disturb", "options"),
     [
         (press, {}),
-        (press, {"not_finite": "report"}),
+        (press, {"not_finite": "undo"}),
         (lambda: (press(), press()), {}),
         (time_out, {}),
+        (time_out, {"not_finite": "undo"}),
     ],
 )
 def test_after_ctrl_c_the_state_trains_on(
@@ -421,8 +422,10 @@ def test_doubtful_batch_axes_are_refused():
         return state, table[t]
 
     first, table, t = {"params": jnp.ones(2)}, np.arange(100.0), np.array([9, 99])
-    with pytest.raises(ValueError, match=r"inputs\[0\] has 100, inputs\[1\] has 2"):
+    with pytest.raises(ValueError, match="by indices.*give it None in batch_axes"):
         wrap(train_step, 2)(first, table, t)
+    with pytest.raises(ValueError, match=r"inputs\[0\] has 100, inputs\[1\] has 2"):
+        wrap(train_step, 2, written_for="worker")(first, table, t)
     with pytest.raises(ValueError, match=r"divides no input.*\(t\)"):
         wrap(train_step, 2, batch_axes=(None,))(first, table, t=t)
     found = wrap(train_step, 2, batch_axes=(None, 0))(first, table, t)[1]

@@ -30,7 +30,9 @@ WITH_NORM = "clipped", "lamb"
 
 def _trainer(tx, sharding=None):
     def train_step(state, x):
-        grads = jax.grad(lambda w: jnp.sum(w * x[0].astype(w.dtype)))(state["params"])
+        grads = jax.grad(lambda w: jnp.sum(w * x.mean(0).astype(w.dtype)))(
+            state["params"]
+        )
         updates, opt = tx.update(grads, state["opt"], state["params"])
         params = optax.apply_updates(state["params"], updates)
         if sharding:
@@ -69,7 +71,9 @@ def test_ruined_elements_keep_their_values_and_the_others_move(name, where, dtyp
     mesh = make_mesh((2, 1 + is_sharded))
     sharding = NamedSharding(mesh, P("fsdp")) if is_sharded else None
     workers = 2 if where == "simulated" else mesh
-    step = wrap(_trainer(tx, sharding), workers, diloco(9), batch_axes=0)
+    step = wrap(
+        _trainer(tx, sharding), workers, diloco(9), batch_axes=0, not_finite="undo"
+    )
     first, plain = _start(tx, dtype), _trainer(tx)
     good, bad = draw(2, *SHAPE, seed=1), draw(2, *SHAPE, seed=2)
     bad[1, 0, :3] = np.nan, np.inf, 1e30  # the last ruins only a second moment
@@ -102,7 +106,7 @@ def test_undoing_needs_a_mask_and_no_second_state(name):
         compiled = step.lower(step.init(_start(tx), x), x).compile()
         return compiled.memory_analysis().temp_size_in_bytes / np.prod(SHAPE)
 
-    assert temporary() < temporary(not_finite="report") + 3  # bytes per parameter
+    assert temporary(not_finite="undo") < temporary() + 3  # bytes per parameter
 
 
 @pytest.mark.quick

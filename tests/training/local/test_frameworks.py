@@ -50,7 +50,7 @@ def test_inputs_may_be_trees_with_several_batch_dimensions_and_sizes():
         state, total = step(state, batch, np.array([100, 200]))
         assert (
             total.tolist()
-            == (300 + 11 * np.arange(rows).reshape(2, -1).sum(1)).tolist()
+            == (300 + 2 * 11 * np.arange(rows).reshape(2, -1).sum(1)).tolist()
         )
 
 
@@ -149,7 +149,7 @@ def test_nnx_objects_among_the_inputs_must_not_change(nnx):
     train_step = nnx.jit(lambda model, teacher, x: teacher(x).sum())
     step = wrap(train_step, 2, params=nnx.Param, batch_axes=(None, 0))
     _, total = step(model, teacher, BATCHES[0])
-    assert total.sum() == pytest.approx(float(teacher(BATCHES[0]).sum()), rel=1e-4)
+    assert total.mean() == pytest.approx(float(teacher(BATCHES[0]).sum()), rel=1e-4)
 
 
 def test_an_equinox_model_keeps_its_functions_and_settings():

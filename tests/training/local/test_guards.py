@@ -1,7 +1,5 @@
 """Test the errors and warnings of ``local_training``, and follow their cures."""
 
-import functools
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -97,93 +95,26 @@ def test_errors_of_the_step_get_a_note(train_step, words):
         wrap(train_step, 2)(FIRST, X)
 
 
-# --- a batch size that is built in ---
-
-
-def _accumulated(size, w, x):
-    return jax.lax.scan(lambda c, row: (c + jnp.sum(row @ w), None), 0.0, x)[0] / size
-
-
-BUILT_IN = {
-    "rows": lambda size, w, x: jnp.sum(x @ w) / size,
-    "tokens": lambda size, w, x: jnp.sum((x @ w) ** 2) / (5 * size),
-    "factor": lambda size, w, x: jax.jit(lambda y: y.sum() * (1 / size))(x @ w),
-    "gradient": lambda size, w, x: (x[:, 0].T @ x[:, 1] / size @ w).sum(),
-    "accumulated": _accumulated,
-    "reshape": lambda size, w, x: jnp.mean(
-        (x * w[None, None]).reshape(size, -1).max(1)
-    ),
-}
-
-
-def _step_of(loss):
-    return lambda state, x: (state, jax.value_and_grad(loss)(state["params"], x))
-
-
-@pytest.mark.release_except("rows")
-@pytest.mark.parametrize("name", BUILT_IN)
-def test_a_built_in_global_batch_size_is_refused_by_its_line(name):
-    wrong, right = (
-        wrap(_step_of(functools.partial(BUILT_IN[name], k)), 2) for k in (12, 6)
-    )
-    for _ in range(2):
-        with pytest.raises(ValueError, match=r"test_guards.py:\d+.* (12|60), a const"):
-            wrong(FIRST, X)
-    right.init(FIRST, X)
-
-
-def test_a_built_in_size_is_refused_if_only_its_gradient_is_used():
-    size = jnp.asarray(12.0)
-
-    def train_step(state, x):
-        return {"params": jax.grad(lambda w: (x @ w).sum() / size)(state["params"])}
-
-    with pytest.raises(ValueError, match="divides a sum by 12"):
-        wrap(train_step, 2)(FIRST, X)
-
-
-@pytest.mark.release_except("<lambda>6")
-@pytest.mark.parametrize(
-    "loss",
-    [
-        lambda w, x: jnp.mean(x @ w),
-        lambda w, x: jnp.sum(x @ w) / (2 * len(x)),
-        lambda w, x: jnp.mean(jnp.mean(x @ jnp.tile(w[:, None], 12), -1) ** 2),
-        lambda w, x: jnp.mean(x @ w / 12),
-        lambda w, x: jnp.sum(w - (1 / 12) * jax.grad(lambda w: jnp.mean(x @ w))(w)),
-        lambda w, x: w[0] - (1 / 12) * jax.grad(lambda b: jnp.mean((x - b) ** 2))(w[0]),
-        lambda w, x: jnp.mean(jnp.tile(w, 3).reshape(12, 2)) * x.sum(),
-        lambda w, x: jnp.mean(jnp.concatenate([x, x]).reshape(-1, 40)) * w.sum(),
-        lambda w, x: 2 * jnp.sum(x @ w) / 12,  # corrected for two workers
-        lambda w, x: jnp.sum(x @ w) / 12 * 2,
-        lambda w, x: (jnp.sum(x @ w) / 12) / (jnp.sum(x**2) / 12),
-        lambda w, x: jnp.sum(x @ w) * (1 / len(x)) / 12,
-        lambda w, x: jnp.sum(x @ w) / (6 * 4),  # own rows, and four accumulated steps
-    ],
-)
-def test_other_uses_of_the_same_number_are_accepted(loss):
-    assert wrap(_step_of(loss), 2).init(FIRST, X)["each"]["params"].shape == (2, 8)
-
-
 # --- values that are not finite ---
 
 ADAM = optax.adam(0.1)
 
 
 def adam_step(state, x):
-    update, opt = ADAM.update(state["params"] - x[0], state["opt"])
+    update, opt = ADAM.update(state["params"] - x.mean(), state["opt"])
     new = {
         "params": state["params"] + update,
         "opt": opt,
-        "seen": state["seen"] + x.sum(),
+        "seen": state["seen"] + x.mean(),
     }
-    return state | new | {"unset": jnp.where(x.sum() == 1, jnp.nan, 0)}, x.sum()
+    return state | new | {"unset": jnp.where(x.mean() == 1, jnp.nan, 0)}, x.sum()
 
 
 @pytest.mark.release_except("3")
 @pytest.mark.parametrize("where", [3, (3, 2)])
 def test_a_workers_nan_is_reported_and_reaches_nobody(where):
-    step = wrap(adam_step, where if where == 3 else make_mesh(where), batch_axes=0)
+    where = where if where == 3 else make_mesh(where)
+    step = wrap(adam_step, where, batch_axes=0, not_finite="undo")
     first = FIRST | {"opt": ADAM.init(FIRST["params"]), "seen": 0.0, "unset": 0.0}
     state, _ = step(first, np.float32([1, 2, 3]))
     assert np.isnan(state["each"]["unset"][0])  # a NaN on purpose stays
@@ -204,7 +135,7 @@ def test_a_workers_nan_is_reported_and_reaches_nobody(where):
 
 
 def test_a_worker_that_always_fails_is_reported_less_and_less_often():
-    step, state = wrap(descend, 2), FIRST
+    step, state = wrap(descend, 2, not_finite="undo"), FIRST
     with pytest.warns(RuntimeWarning, match="worker 0") as said:
         for _ in range(9):
             state, _ = step(state, np.float32([np.inf, 3]))
@@ -214,12 +145,16 @@ def test_a_worker_that_always_fails_is_reported_less_and_less_often():
 
 def test_a_loop_that_drops_the_workers_state_is_refused():
     step = wrap(descend, 2)
-    for _ in range(3):  # a warm-up
-        step(FIRST, X)
     for _ in range(2):
-        with pytest.raises(ValueError, match="pass on the state that the step returns"):
-            step(dict(FIRST), X)
-    assert step(step.init(FIRST, X), X)[1].shape == (2,)
+        with pytest.raises(ValueError, match="Pass on the state that the step returns"):
+            for _ in range(9):
+                step(dict(FIRST), X)
+    for _ in range(7):  # a warm-up
+        step(FIRST, X)
+    state = FIRST
+    for _ in range(9):
+        state, _ = step(state, X)
+    assert distance(step.average(state), FIRST) > 0
 
 
 def test_a_step_of_nnx_is_refused_even_if_the_loop_keeps_its_results():
@@ -232,13 +167,13 @@ def test_a_step_of_nnx_is_refused_even_if_the_loop_keeps_its_results():
     model, losses = nnx.Linear(1, 1, rngs=nnx.Rngs(0)), []
     step = wrap(train_step, 2, params=nnx.Param)
     with pytest.raises(ValueError, match="new states were dropped"):
-        for _ in range(4):
+        for _ in range(9):
             losses.append(step(model, X))
 
 
 def test_many_calls_from_ordinary_states_are_accepted_if_nothing_is_lost():
     step, state = wrap(descend, 2, donate=False), FIRST
-    kept = [step(FIRST, X) for _ in range(5)]
+    kept = [step(FIRST, X) for _ in range(9)]
     for _ in range(5):
         state = step.average(step(state, X)[0])
         step(step(FIRST, X)[0], X)
@@ -256,7 +191,11 @@ def test_a_result_with_two_parts_like_the_state_is_refused():
     with pytest.raises(ValueError, match="but 2 are"):
         step = wrap(lambda w, v, x: (x[0, 0], w, v), 2, params=lambda s: s[0])
         step((np.ones(8), np.ones(8)), X)
-    step = wrap(lambda s, x: (x[0, 0], {"params": s["params"] - x[0, 0]}), 2)
+    step = wrap(
+        lambda s, x: (x[0, 0], {"params": s["params"] - x[0, 0]}),
+        2,
+        written_for="worker",
+    )
     assert distance(step(FIRST, X)[1]["each"], 1 - X[::6, 0]) == 0
 
 
@@ -270,7 +209,8 @@ def test_a_state_in_several_arguments_is_told_how_to_arrive():
     for axes in 0, (None, 0):  # the momentum is divided, or taken for a second state
         with pytest.raises(Exception, match=r"step\(\(params, opt_state\), batch"):
             wrap(train_step, 2, params=lambda w: w, batch_axes=axes)(w, tx.init(w), X)
-    step, state = wrap(train_step, 2, params=lambda s: s[0]), (w, tx.init(w))
+    step = wrap(train_step, 2, params=lambda s: s[0], written_for="worker")
+    state = w, tx.init(w)
     with pytest.raises(Exception, match="pass its optional inputs by name"):
         step(state, X, 0.5)
     assert distance(step(state, X, scale=0.5)[0]["each"][0], X[::6, 0] / 2) == 0

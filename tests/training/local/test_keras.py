@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from local_steps import diloco, distance, draw
 
-from bagua_jax import Workers, algorithms, local_training
+from bagua_jax import Workers, algorithms, exchanged, local_training
 
 pytestmark = [
     # Keras' variables and arrays do not support this option of NumPy 2.
@@ -205,6 +205,45 @@ def test_fit_resumes_from_every_format_of_keras(keras, tmp_path, kind):
         other.set_state_tree(tree)
     del tree["optimizer_variables"]
     other.set_state_tree(tree)
+
+
+@pytest.mark.parametrize("door", ["local_training", "exchanged"])
+def test_a_model_of_load_model_needs_the_workers_state_from_its_file(
+    keras, tmp_path, door
+):
+    def with_door(model):
+        workers = Workers.simulate(2, "data")
+        if door == "exchanged":
+            feedback = algorithms.bytegrad(axis_name="data", error_feedback="both")
+            exchanged(model, workers, exchange=feedback)
+        else:
+            local_training(model, diloco(), workers)
+        return model
+
+    model, file = with_door(make_model(keras)), tmp_path / "model.keras"
+    model.fit(X, Y, **FIT)
+    model.save(file)
+    other = with_door(keras.models.load_model(file))
+    for _ in range(2):
+        with pytest.raises(ValueError, match=r"Call model.load_weights\(file\)"):
+            other.fit(X, Y, **FIT)
+    other.load_weights(file)
+    for each in model, other:
+        each.fit(X, Y, **FIT)
+    assert distance(other.get_weights(), model.get_weights()) == 0
+
+
+def test_a_plain_model_in_the_middle_of_a_run_may_begin_local_steps(keras, tmp_path):
+    model, file = make_model(keras), tmp_path / "model.keras"
+    model.fit(X, Y, **FIT)
+    model.save(file)
+    loaded = keras.models.load_model(file)
+    for each in model, loaded:
+        local_training(each, diloco(), Workers.simulate(2, "data"))
+    loaded.load_weights(file)
+    for each in model, loaded:
+        each.fit(X, Y, **FIT)
+    assert distance(loaded.get_weights(), model.get_weights()) == 0
 
 
 def test_new_weights_reach_the_workers_and_survive_a_refusal(keras):

@@ -95,7 +95,7 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_a_leaf_is_stored_for_each_worker_if_and_only_if_it_can_differ(name):
     def train_step(state, x):
-        own, shared = map(jnp.sum, CASES[name](state["a"], x[0]))
+        own, shared = map(jnp.sum, CASES[name](state["a"], x.mean()))
         return state | {"own": own, "shared": shared, "later": state["own"]}, own
 
     first = dict.fromkeys(["params", "a", "own", "shared", "later"], ONE)
@@ -168,7 +168,7 @@ def test_marks_equal_the_batching_of_vmap_in_random_programs():
 
 def test_later_inputs_may_make_more_leaves_differ():
     def train_step(state, x, y=None):
-        return state | {"last": state["last"] if y is None else y[0]}
+        return state | {"last": state["last"] if y is None else y.mean()}
 
     step, x = wrap(train_step, 2), np.float32([1, 2])
     first = {"params": ONE, "last": ONE}

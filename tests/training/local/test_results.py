@@ -250,7 +250,7 @@ def test_operations_stay_inside_a_worker(name, is_simulated):
     f = f or jax.shard_map(
         SHARDS[name], mesh=mesh, in_specs=(ROWS, P()), out_specs=ROWS
     )
-    step = wrap(linear(f), 2 if is_simulated else mesh)
+    step = wrap(linear(f), 2 if is_simulated else mesh, written_for="worker")
     state, _, batch = train(step, put(FIRST, mesh, P("fsdp")), BATCHES[:2])
     assert distance(state["each"], reference(linear(f), FIRST, BATCHES[:2], 2)) < 1e-5
     if not is_simulated and name != "cond":  # its branches have no known shares
@@ -263,9 +263,8 @@ def test_a_collective_that_cannot_run_inside_a_worker_is_refused_with_a_cure():
 
     def step_on(mesh, axis):
         f = jax.shard_map(swap, mesh=mesh, in_specs=(ROWS, P()), out_specs=ROWS)
-        return linear(f), wrap(
-            linear(f), Workers.on(mesh, axis), diloco(axis_name=axis)
-        )
+        workers, algorithm = Workers.on(mesh, axis), diloco(axis_name=axis)
+        return linear(f), wrap(linear(f), workers, algorithm, written_for="worker")
 
     plain, step = step_on(make_mesh(), "data")
     with pytest.raises(ValueError, match="Add an axis for the workers to the mesh"):

@@ -386,7 +386,7 @@ def test_the_manuals_line_for_nnx_is_right_with_lora_and_an_ema():
 
 @pytest.mark.release_except("0")
 @pytest.mark.parametrize("axis", [0, 1])
-def test_a_whole_leaf_with_the_rows_of_the_batch_is_refused_and_the_cures_work(axis):
+def test_a_leaf_with_the_rows_of_the_batch_may_be_divided_or_stay_whole(axis):
     def train_step(w, batch):
         loss = batch["x"].sum() / batch["lengths"].sum()
         return w - loss, loss
@@ -395,16 +395,9 @@ def test_a_whole_leaf_with_the_rows_of_the_batch_is_refused_and_the_cures_work(a
     rows = put(np.ones((8, 3)).swapaxes(0, axis), mesh, P(*[None] * axis, "data"))
     batch = {"x": rows, "lengths": np.full(8, 3), "table": np.ones((5, 7))}
     make = functools.partial(wrap, train_step, mesh, AVERAGE, params=lambda w: w)
-    step = make()
-    for _ in range(2):
-        with pytest.raises(ValueError, match=r"8 rows of inputs\[0\]\['lengths'\], be"):
-            step(0.0, batch)
-    axes = {"x": axis, "lengths": None, "table": None}
-    make(batch_axes=(axes,)).init(jax.ShapeDtypeStruct((), "float32"), batch)
-    _, loss = make(batch_axes=(axes | {"lengths": 0},))(0.0, batch)
-    assert distance(loss, 1) == 0
-    batch["lengths"] = put(batch["lengths"], mesh, P("data"))
-    make().init(jax.ShapeDtypeStruct((), "float32"), batch)
+    axes = {"x": axis, "lengths": 0, "table": None}
+    for step in make(), make(batch_axes=(axes,)):
+        assert distance(step(0.0, batch)[1], 1) == 0
 
 
 TABLES = {
@@ -422,7 +415,7 @@ def test_a_table_that_the_step_shows_to_be_one_may_have_the_batchs_length(name):
     assert distance(found, TABLES[name](x, table)) < 1e-6
 
 
-def test_batch_axes_do_not_settle_an_input_that_is_passed_by_name():
+def test_an_input_that_is_passed_by_name_stays_whole():
     step = wrap(lambda s, x, mask: (s, x.sum() / mask.sum()), 2, batch_axes=(0,))
-    with pytest.raises(ValueError, match=r"all 8 rows of inputs\['mask'\]"):
-        step({"params": X[0]}, X, mask=np.ones(8))
+    _, found = step({"params": X[0]}, X, mask=np.ones(8))
+    assert distance(found.mean(), X.sum() / 8) < 1e-6

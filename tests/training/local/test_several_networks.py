@@ -225,6 +225,27 @@ def test_a_network_is_missed_in_other_forms_of_training(train_step):
 # --- replay buffers ---
 
 
+SQUARES = {
+    "vdot": lambda g: jnp.full_like(g, jnp.sqrt(jnp.vdot(g, g))),
+    "product": lambda g: 0.1 * g * g,
+    "einsum": lambda g: jnp.einsum("i,i->i", -g, -g / 2),
+}
+
+
+@pytest.mark.parametrize("name", SQUARES)
+def test_a_statistic_of_gradients_that_the_loss_reads_is_not_trained(name):
+    def train_step(s, x):
+        loss = lambda w: jnp.mean((x @ w - 1) ** 2) + s["fisher"] @ w**2  # noqa: E731
+        grad = jax.grad(loss)(s["params"])
+        fisher = 0.9 * s["fisher"] + SQUARES[name](grad)
+        return {"params": s["params"] - 0.1 * grad, "fisher": fisher}
+
+    first = {"params": X[0], "fisher": np.zeros_like(X[0])}
+    steps = wrap(train_step, 2), wrap(train_step, 2, params=lambda s: s)
+    left_out, selected = (step.average(step(step(first, X), X)) for step in steps)
+    assert distance(left_out, selected) < 1e-6
+
+
 def test_a_resize_gives_each_new_worker_the_buffers_of_an_old_one():
     def collect(s, x):
         return {
@@ -237,7 +258,7 @@ def test_a_resize_gives_each_new_worker_the_buffers_of_an_old_one():
 
     empty = {"seen": np.zeros((4, 3), "float32"), "frames": np.zeros(3, "uint8")}
     first = {"params": X[0], "mean": X[0], "place": 0} | empty
-    three, two = (wrap(collect, n, AVERAGE) for n in (3, 2))
+    three, two = (wrap(collect, n, AVERAGE, written_for="worker") for n in (3, 2))
     state = three(first, X)
     old = jax.device_get(state["each"])
     found = two.resize(state, two.init(first, X))["each"]

@@ -175,10 +175,11 @@ def test_mean_metrics_do_not_average_different_rows(where):
         }
 
     x = np.arange(32.0, dtype=np.float32).reshape(8, 4)  # 4 is also a worker's rows
+    options = {"metrics": "mean", "written_for": "worker"}
     if where == 2:
-        step, given = wrap(train_step, where, metrics="mean"), x
+        step, given = wrap(train_step, where, **options), x
     else:
-        step = wrap(train_step, mesh := make_mesh(where), metrics="mean")
+        step = wrap(train_step, mesh := make_mesh(where), **options)
         given = put(x, mesh, P(("fsdp", "data")))
     found = jax.device_get(step({"params": jnp.ones(2)}, given)[1])
     right = train_step(None, x)[1]
@@ -280,7 +281,7 @@ def test_changes_that_do_not_fit_are_refused(change, words):
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])
 def test_small_moves_of_narrow_parameters_add_up(where, dtype):
     step = wrap(
-        lambda w, x: (w - x[0].astype(w.dtype), ()),
+        lambda w, x: (w - x.mean().astype(w.dtype), ()),
         where if where == 4 else make_mesh(where),
         algorithms.local_sgd(axis_name="data", local_steps=1),
         params=lambda w: w,

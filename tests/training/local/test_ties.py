@@ -188,7 +188,7 @@ def test_an_infinite_gradient_leaves_nothing_in_the_optimizer(tx, bad):
         params = state["params"] + updates
         return {"params": params, "opt": opt, "ema": (state["ema"] + params) / 2}
 
-    step, first = wrap(train_step, 2, diloco(9)), jnp.ones((2, 4))
+    step, first = wrap(train_step, 2, diloco(9), not_finite="undo"), jnp.ones((2, 4))
     state = {"params": first, "opt": tx.init(first), "ema": first}
     state = step(state, np.float32([1, 1]))
     before = jax.device_get(state["each"])
@@ -231,7 +231,7 @@ MOVES = draw(2, 8, 4) * np.repeat([10, 1], 4)[:, None]
 
 def _two_rounds(algorithm, spec):
     def train_step(state, x):
-        w, b = state["params"]["w"] + x[0], state["params"]["b"] + x[0, 0]
+        w, b = state["params"]["w"] + x.mean(0), state["params"]["b"] + x.mean(0)[0]
         return {"params": {"w": w, "b": b}}
 
     mesh = make_mesh((2, 2))

@@ -1,7 +1,6 @@
 """Steps with per-device functions, complex weights, odd trees and transfer guards."""
 
 import functools
-import warnings
 from contextlib import nullcontext
 
 import jax
@@ -45,13 +44,13 @@ def picked(w, x, rows=lambda i: i, column=None):
     return mean(jnp.sin((x @ w)[rows(jnp.arange(len(x))), labels]) * x[:, 0])
 
 
-BODIES = {  # a loss, and whether it depends on the size of the shards
+BODIES = {  # a loss, and whether it changes with fewer rows
     "rows": (lambda w, x: mean(jax.nn.softmax(layers(w, x)) ** 2), False),
     "reshaped": (lambda w, x: mean(jnp.sin((x @ w).reshape(-1, 4).T)), False),
     "global statistics": (lambda w, x: mean((x @ w - mean(x)) ** 2), False),
     "global negatives": (
         lambda w, x: mean(jnp.sin(x @ w @ lax.all_gather(x, "data", tiled=True).T)),
-        False,
+        True,
     ),
     "labels": (picked, False),
     "one column": (functools.partial(picked, column=2), False),
@@ -79,21 +78,23 @@ def test_smaller_shards_are_refused_if_they_change_the_result(name, rows):
     (body, differs), mesh = BODIES[name], make_mesh((2,), ("data",))
     step = wrap(step_with(body, mesh), mesh, batch_axes=0)
     state = {"params": jax.ShapeDtypeStruct((8, 8), "float32")}
-    text = f"rows of a shard are {rows} instead of {2 * rows}"
+    text = r'test_unusual_steps.py:\d+.*written_for="worker"'
     for _ in range(2):
         with pytest.raises(ValueError, match=text) if differs else nullcontext():
             step.init(state, draw(4 * rows, 8))
 
 
-def test_rows_that_are_sorted_for_experts_only_cause_a_warning():
+def test_rows_that_are_sorted_for_experts_need_the_argument():
     def routed(w, x):
         order = jnp.argsort(x[:, 0])
         return mean(jnp.sin(x[order] @ w)[jnp.argsort(order)])
 
     mesh = make_mesh((2,), ("data",))
-    step = wrap(step_with(routed, mesh), mesh, batch_axes=0)
-    with pytest.warns(UserWarning, match="rows of a shard are 3 instead of 6"):
-        step.init({"params": jax.ShapeDtypeStruct((8, 8), "float32")}, draw(12, 8))
+    plain, first, x = step_with(routed, mesh), {"params": draw(8, 8)}, draw(12, 8)
+    with pytest.raises(ValueError, match="sort at .* picks rows by their place"):
+        wrap(plain, mesh, batch_axes=0).init(first, x)
+    _, losses = wrap(plain, mesh, batch_axes=0, written_for="worker")(first, x)
+    assert distance(losses.mean(), np.sin(x @ first["params"]).mean()) < 1e-6
 
 
 def test_sharded_weights_with_the_shape_of_the_batch_have_no_rows():
@@ -104,16 +105,15 @@ def test_sharded_weights_with_the_shape_of_the_batch_have_no_rows():
         return mean(x @ lax.all_gather(w - w.mean(0)[None], "data", tiled=True))
 
     step = wrap(lambda s, x: (s, loss(s["params"], x)), mesh, batch_axes=0)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
-        step.init({"params": jax.ShapeDtypeStruct((8, 8), "float32")}, draw(16, 8))
-    assert not [w for w in said if "rows of a shard" in str(w.message)]
+    first, x = {"params": draw(8, 8)}, draw(16, 8)
+    assert distance(step(first, x)[1].mean(), loss(first["params"], x)) < 1e-6
 
 
 def test_on_an_axis_of_their_own_the_workers_keep_the_plain_shards():
     mesh, x, w = make_mesh((2, 1), ("workers", "data")), draw(8, 8), draw(8, 8) / 3
     workers = Workers.on(mesh, "workers")
-    step = wrap(step_with(BODIES["mixup"][0], mesh), workers, diloco(2, "workers"))
+    plain = step_with(BODIES["mixup"][0], mesh)
+    step = wrap(plain, workers, diloco(2, "workers"), written_for="worker")
     _, losses = step({"params": w}, put(x, mesh, P(("workers", "data"))))
     own = x.reshape(2, 4, 8)
     assert distance(losses, (((own + np.roll(own, 1, 1)) @ w) ** 2).mean((1, 2))) < 1e-5

@@ -1,6 +1,7 @@
 """Trace with one worker's rows on a mesh whose axes are a part of the types."""
 
 import contextlib
+import functools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -12,37 +13,64 @@ from bagua_jax._internal import mesh_axes
 from bagua_jax._internal.patches import uneven_types
 from bagua_jax.training._local.arrays import placing
 
+Way = Callable[[Callable[..., Any], Sequence[Any], Sequence[Any]], Any]
+"""``(fn, state, inputs) -> jaxpr``; traces in one of the ways of :func:`make_jaxpr`."""
+
 
 def make_jaxpr(
     fn: Callable[..., Any], state: Sequence[Any], inputs: Sequence[Any]
-) -> Any:
+) -> tuple[Any, Way]:
     """Trace ``fn(*state, *inputs)``; all are ``jax.ShapeDtypeStruct``.
 
     The type of an input names the explicit axes of the global batch, but one worker's
     rows may be too few for them. The step is then traced without these axes in the
     inputs. If it needs them there, it is traced on a mesh in which they have size 1.
     If it names the mesh itself, they stay in the types, although they divide nothing.
+
+    Returns:
+        The jaxpr, and the way that has worked. Only traces that are made in one way
+        can be compared.
     """
+
+    def attempt(way: Way) -> tuple[Any, Way]:
+        return way(fn, state, inputs), way
+
     homes = [t.sharding.mesh for t in (*state, *inputs) if t.sharding is not None]
     if not homes or not mesh_axes.is_explicit(homes[0]):
-        return jax.make_jaxpr(fn)(*state, *(_on(None, (), t) for t in inputs))
+        return attempt(functools.partial(_without_axes, None, ()))
     mesh, sizes = homes[0], dict(homes[0].shape)
     uneven = {axis for t in inputs for axis in _uneven_axes(t, sizes)}
-    even = [_on(mesh, set(sizes) - uneven, t) for t in inputs]
+    even = set(sizes) - uneven
     with contextlib.suppress(Exception) if uneven else contextlib.nullcontext():
-        return jax.make_jaxpr(fn)(*state, *even)
+        return attempt(functools.partial(_without_axes, mesh, even))
     shape = tuple(1 if axis in uneven else size for axis, size in sizes.items())
     small = AbstractMesh(shape, mesh.axis_names, mesh.axis_types)
     try:
-        with mesh_axes.tracing_on(small):
-            return jax.make_jaxpr(fn)(
-                *(_on(small, sizes, t) for t in (*state, *inputs))
-            )
+        return attempt(functools.partial(_on_small_mesh, small))
     except Exception as error:
         if str(mesh.abstract_mesh) not in str(error):
             raise
+    return attempt(functools.partial(_with_all_axes, mesh, even))
 
-    def with_all_axes(*arrays):
+
+def _without_axes(
+    mesh: Any, kept: Any, fn: Callable, state: Sequence[Any], inputs: Sequence[Any]
+) -> Any:
+    return jax.make_jaxpr(fn)(*state, *(_on(mesh, kept, t) for t in inputs))
+
+
+def _on_small_mesh(
+    mesh: Any, fn: Callable, state: Sequence[Any], inputs: Sequence[Any]
+) -> Any:
+    types = [_on(mesh, mesh.axis_names, t) for t in (*state, *inputs)]
+    with mesh_axes.tracing_on(mesh):
+        return jax.make_jaxpr(fn)(*types)
+
+
+def _with_all_axes(
+    mesh: Any, even: Any, fn: Callable, state: Sequence[Any], inputs: Sequence[Any]
+) -> Any:
+    def retyped(*arrays):
         rows = [
             mesh_axes.retyped(x, mesh, mesh_axes.to_layout(t.sharding))
             for x, t in zip(arrays[len(state) :], inputs, strict=True)
@@ -50,7 +78,7 @@ def make_jaxpr(
         return fn(*arrays[: len(state)], *rows)
 
     with uneven_types.allowed():
-        return jax.make_jaxpr(with_all_axes)(*state, *even)
+        return _without_axes(mesh, even, retyped, state, inputs)
 
 
 def _uneven_axes(x: Any, sizes: dict[str, int]) -> list[str]:

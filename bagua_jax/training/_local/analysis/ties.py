@@ -27,7 +27,7 @@ class Ties(NamedTuple):
         followers: the arrays that are computed from it in that way, such as an average.
         changed: all arrays of the state that the step may change.
         averaged: the parameters that get no outer step; see :mod:`.averages`.
-        counters: the arrays of which a worker has a share; see :mod:`.counters`.
+        totals: the arrays that count the rows of all workers, such as tokens.
     """
 
     copies: list[list[int]]
@@ -36,7 +36,7 @@ class Ties(NamedTuple):
     followers: list[list[int]]
     changed: frozenset[int] = frozenset()
     averaged: frozenset[int] = frozenset()
-    counters: frozenset[int] = frozenset()
+    totals: frozenset[int] = frozenset()
 
 
 def of_both(a: Ties, b: Ties, params: Sequence[int]) -> Ties:

@@ -1,6 +1,7 @@
 """Trace the user's step with one worker's rows, and mark the values that differ."""
 
 import functools
+import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -9,7 +10,7 @@ import jax.numpy as jnp
 
 from bagua_jax._internal import checks
 from bagua_jax.training._exchange import discarded
-from bagua_jax.training._local.analysis import calling, explicit_axes, marks
+from bagua_jax.training._local.analysis import batches, calling, explicit_axes, marks
 from bagua_jax.training._local.analysis.batches import Input
 from bagua_jax.training._local.analysis.marks import CHANGES, DIFFERS
 from bagua_jax.training._local.arrays import objects, trees
@@ -39,10 +40,18 @@ def describe(state: Any) -> tuple[list, Ordinary]:
 
 
 class Traced(NamedTuple):
-    """One worker's step, from arrays of state and inputs to those of its result."""
+    """One worker's step, from arrays of state and inputs to those of its result.
+
+    Attributes:
+        jaxpr: its program.
+        result: puts its outputs together.
+        again: returns the jaxpr for inputs of other shapes; ``None`` if the step does
+            not accept them.
+    """
 
     jaxpr: Any
     result: calling.Result
+    again: Callable[[Sequence[Any]], Any]
 
 
 def trace(
@@ -65,6 +74,7 @@ def trace(
     size, results, rewritten = len(ordinary.types), [], {}
 
     def flat_step(*arrays):
+        rewritten.clear()
         state = ordinary.unflatten(arrays[:size])
         given = form.unflatten(arrays[size:])
         result = calling.call(step, state, *given)
@@ -81,7 +91,7 @@ def trace(
         return [*ordinary.flatten(new), *others, *rewritten.values()]
 
     try:
-        jaxpr = explicit_axes.make_jaxpr(flat_step, ordinary.types, inputs)
+        jaxpr, way = explicit_axes.make_jaxpr(flat_step, ordinary.types, inputs)
     except Exception as error:
         # The in_shardings of a jit may need rows for all devices; its body does not.
         if type(error).__name__ == "IndivisibleError" and hasattr(step, "__wrapped__"):
@@ -93,7 +103,16 @@ def trace(
             "changes to the state are kept. Put all objects that change into one "
             "tuple: state, loss = step((model, optimizer), batch)."
         )
-    return Traced(discarded.with_small_messages(jaxpr), results[0])
+
+    def again(inputs: Sequence[Any]) -> Any:
+        try:
+            with warnings.catch_warnings(action="ignore"):  # the first trace gave them
+                other = way(flat_step, ordinary.types, inputs)
+        except Exception:
+            return None
+        return discarded.with_small_messages(other)
+
+    return Traced(discarded.with_small_messages(jaxpr), results[0], again)
 
 
 def trace_own_rows(
@@ -117,24 +136,6 @@ def trace_own_rows(
         if all(a is b for a, b in zip(types, ordinary.types, strict=True)):
             return traced, ordinary
         ordinary = ordinary._replace(types=types)
-
-
-def with_all_rows(
-    step: Callable[..., Any], ordinary: Ordinary, form: trees.Form, inputs: list
-) -> Callable[[], Any]:
-    """Return a function that traces a step with the global batch, at most once.
-
-    It returns the jaxpr, or ``None`` if the step accepts only one worker's rows.
-    """
-
-    @functools.cache
-    def whole():
-        try:
-            return trace(step, ordinary, form, inputs).jaxpr
-        except Exception:
-            return None
-
-    return whole
 
 
 def _settled(ordinary: Ordinary, k: int, old: Any, new: Any) -> jax.ShapeDtypeStruct:
@@ -161,13 +162,14 @@ def _advice(
     if checks.is_pmapped(step):
         return (
             "local_training: the step must not use jax.pmap. Pass the function inside "
-            "of it, without its collectives, with one copy of the state, and with a "
-            "batch that has no axis for the devices."
+            "of it, without its collectives, with one copy of the state, and with "
+            'written_for="pmap".'
         )
     if isinstance(error, NameError) and "axis name" in str(error):
         return (
             "local_training: the step is a program of its own, in which the workers' "
-            "axis has no name. Remove the collectives that average over the workers."
+            "axis has no name. Remove the collectives that average over the workers. "
+            'For the function of a pmap, also pass written_for="pmap".'
         )
     whole = [x.whole for x in inputs]
 
@@ -188,12 +190,20 @@ def _advice(
             "local_training: if a leaf has one row for each row of the batch, return "
             "it next to the state, and pass it as an input."
         )
+    has_rows = all(x.own.ndim > 1 for x in inputs if x.cut)
+    if has_rows and not succeeds(whole):
+        types = [batches.without_first_axis(x) if x.cut else x.own for x in inputs]
+        if succeeds(types):
+            return (
+                "local_training: the step accepts the batch without its first axis. If "
+                'that counts devices, as for pmap, pass written_for="pmap".'
+            )
     if succeeds(whole):
         shapes = dict.fromkeys(f"{x.whole.shape} -> {x.own.shape}" for x in inputs)
         return (
             "local_training: the step accepts the whole batch, but it is traced with "
-            f"one worker's rows ({', '.join(shapes)}). A batch size in its "
-            "configuration must be that of one worker. Say in batch_axes which inputs "
+            f"one worker's rows ({', '.join(shapes)}). Let it read the batch size "
+            "from the batch's shape. Say in batch_axes which inputs "
             "are divided. If a shard_map cannot divide the rows, put the workers on a "
             f"mesh axis that the step does not name. {calling.AS_ONE_TUPLE}"
         )

@@ -7,6 +7,7 @@ An algorithm is one pure function, whose branches depend on its counters.
 - :mod:`.runner` starts the programs. JAX runs them asynchronously, so there is no
   thread: the state holds ordinary arrays, and whoever reads one waits for it.
 - :mod:`.waiting` watches the exchanges that are under way.
+- :mod:`.verdicts` reports those that were skipped, because a worker had NaN.
 - :mod:`.gate` keeps a checkpoint from disturbing them.
 
 Timing changes no number, because only data dependencies order the programs.

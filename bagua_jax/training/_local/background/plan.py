@@ -8,7 +8,9 @@ A step has at most these programs, each of which computes all that it needs itse
     parameters.
 ``exchange``
     computes the rest on the host: the algorithm's state, and the parameters that need
-    a message. If there are none, the step does not wait for it.
+    a message. If there are none, the step does not wait for it. With a guard, the
+    workers first tell each other whether their parameters are finite, and all skip the
+    exchange if one's are not.
 ``cuts``
     take some layers out of a stacked array, so that only these are copied.
 """
@@ -21,6 +23,7 @@ import jax
 import numpy as np
 from jax.sharding import PartitionSpec as P
 
+from bagua_jax import branches
 from bagua_jax._internal import replication
 from bagua_jax._internal.jaxprs import kinds
 from bagua_jax._internal.workarounds import fusion
@@ -120,8 +123,11 @@ class Program(NamedTuple):
         inputs: the values that it takes.
         outputs: the values that it returns.
         targets: the input of the step that each output replaces; empty for cuts.
-        jitted: ``(zero, *inputs) -> (outputs, receipt)``. The receipt is a scalar that
-            is ready when the program has ended, and that is never donated.
+        jitted: ``(zero, failed, *inputs) -> (outputs, failed, receipt)``. The receipt
+            is a scalar that is ready when the program has ended, and that is never
+            donated. With a guard, ``failed`` is [n] bool, and comes back replicated;
+            otherwise it is ``None``.
+        sources: the inputs of the step that its outputs depend on.
     """
 
     place: int
@@ -129,6 +135,7 @@ class Program(NamedTuple):
     outputs: list[Value]
     targets: list[Value]
     jitted: Any
+    sources: list[Value]
 
 
 class Plan:
@@ -140,11 +147,12 @@ class Plan:
         merge: see the module; or ``None``.
         exchange: see the module; or ``None``.
         sends: whether the exchange communicates.
+        is_guarded: whether it does so only if all workers' parameters are finite.
         renamed: inputs of the step that are replaced by another input.
         counted: inputs of the step that are replaced by a known value.
     """
 
-    def __init__(self, step: Step, now: Counters, donate: bool):
+    def __init__(self, step: Step, now: Counters, donate: bool, guards: bool):
         self._step, self._donate, self.graph = step, donate, step.specialize(now)
         self.renamed: dict[Value, Value] = {}
         self.counted: dict[Value, Value] = {}
@@ -165,10 +173,11 @@ class Plan:
             else:
                 (early if x in own and not new.reads & MESSAGE else late)[x] = new
         self.sends = any(new.reads & MESSAGE for new in late.values())
+        self.is_guarded = guards and self.sends
         place = self._place_of(early)
         # On the host, the exchange reads the same parameters after the merge.
         self.merge = self._replacing(place, early, donates=place == DEVICE)
-        self.exchange = self._replacing(HOST, late, donates=True)
+        self.exchange = self._replacing(HOST, late, True, self.is_guarded)
         crossing = [x for p in self.programs for x in p.inputs if x.op is not None]
         self.cuts = {
             place: self._compile(place, values, [], [])
@@ -193,17 +202,23 @@ class Plan:
         return DEVICE if is_simple and fetched <= largest + _SPARE_BYTES else HOST
 
     def _replacing(
-        self, place: int, new: Mapping[Value, Value], donates: bool
+        self,
+        place: int,
+        new: Mapping[Value, Value],
+        donates: bool,
+        is_guarded: bool = False,
     ) -> Program | None:
         if not new:
             return None
         # JAX pairs donated arrays with outputs of their shape in order. Other pairs
         # would need copies.
         reads, _ = graph.needed(list(new.values()), lambda x: _is_cut(x, _OTHER[place]))
+        reads = [*reads, *new] if is_guarded else reads  # a skipped exchange keeps them
         usable = {*reads, *self._step.state} - self._kept if donates else set()
         donated = [x for x in new if x in usable]
         targets = [*donated, *(x for x in new if x not in usable)]
-        return self._compile(place, [new[x] for x in targets], targets, donated)
+        outputs = [new[x] for x in targets]
+        return self._compile(place, outputs, targets, donated, is_guarded)
 
     def _compile(
         self,
@@ -211,35 +226,51 @@ class Plan:
         outputs: list[Value],
         targets: list[Value],
         donated: list[Value],
+        is_guarded: bool = False,
     ) -> Program:
         layout = self._step.layout
         inputs, _ = graph.needed(outputs, lambda x: _is_cut(x, _OTHER[place]))
-        inputs = list(dict.fromkeys([*donated, *inputs]))
+        inputs = list(dict.fromkeys([*donated, *inputs, *targets * is_guarded]))
         slots = [list(map(self._slot, xs)) for xs in (inputs, targets or outputs)]
 
-        def on_peer(arrays):
+        def on_peer(arrays, may_send):
             pairs = zip(inputs, arrays, strict=True)
             given = {x: replication.worker_local(a, tuple(x.axes)) for x, a in pairs}
-            return graph.compute(outputs, given)
+            if not is_guarded:
+                return graph.compute(outputs, given)
 
-        def background(zero, *arrays):  # the name of the program in profiles
-            results = layout.exchange.mapped(on_peer, (slots[0],), slots[1])(
-                list(arrays)
+            def exchange(old):
+                new = graph.compute(
+                    outputs, given | dict(zip(targets, old, strict=True))
+                )
+                return [x.astype(y.dtype) for x, y in zip(new, old, strict=True)]
+
+            old = [given[x] for x in targets]
+            return branches.update_if(may_send[0], exchange, old, shares=(0, 1))
+
+        def background(zero, failed, *arrays):  # the name of the program in profiles
+            if is_guarded and layout.host is not None:
+                failed = jax.lax.with_sharding_constraint(failed, P())
+            may_send = [~failed.any()] if is_guarded else []
+            mapped = layout.exchange.mapped(
+                on_peer, (slots[0], [Slot(P(), 0)] * is_guarded), slots[1]
             )
-            return results, transfers.receipt(zero)
+            return mapped(list(arrays), may_send), failed, transfers.receipt(zero)
 
         mesh = layout.host if place == HOST else layout.devices
         specs = [slot.outside for slot in slots[1]]
         if place == DEVICE and targets:  # the devices gather their parts
             specs = list(map(by_node.whole, specs))
         shardings = [placing.named(mesh, spec) for spec in specs]
+        everywhere = placing.named(mesh, P())
         jitted = jax.jit(
             background,
-            donate_argnums=range(1, 1 + len(donated) * self._donate),
+            donate_argnums=range(2, 2 + len(donated) * self._donate),
             keep_unused=True,
-            out_shardings=(shardings, placing.named(mesh, P())) if mesh else None,
+            out_shardings=(shardings, everywhere, everywhere) if mesh else None,
         )
-        return Program(place, inputs, outputs, targets, jitted)
+        sources = graph.needed(outputs)[0]
+        return Program(place, inputs, outputs, targets, jitted, sources)
 
     def _slot(self, x: Value) -> Slot:
         """Return the layout of an input, or of a value between two programs."""

@@ -4,7 +4,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
-_MOST = 3  # results may be dropped, as those of a warm-up are
+_MOST = 8  # results may be dropped, as by a warm-up or by a cell that runs again
 
 
 class Restarts:
@@ -33,10 +33,11 @@ class Restarts:
             self._results = []
         dropped = [x for x in self._results if has_objects or x() is None]
         if len(dropped) >= _MOST:
+            self.clear()  # the next call may be the first of the mended loop
             raise ValueError(
                 f"local_training: {len(dropped)} calls have started from this ordinary "
                 "state, and their new states were dropped, so nothing is trained. "
-                "Begin with state = step.init(state, batch), and pass on the state "
+                "Pass on the state "
                 "that the step returns, also for NNX objects: state, loss = "
                 "step(state, batch). To repeat one step, as for timing, pass "
                 "donate=False to local_training, and call the step with the result of "

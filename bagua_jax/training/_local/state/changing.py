@@ -9,7 +9,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import resizing
 from bagua_jax.training._local.arrays import placing, trees
-from bagua_jax.training._local.state import exchange, shares
+from bagua_jax.training._local.state import exchange
 from bagua_jax.training._local.state.layout import Arrays, Layout, LocalState
 
 
@@ -68,7 +68,7 @@ def resize(
 
     old = jax.tree.map(placing.fetch, old)
     with placing.context(None):
-        means = layout.combined(old.each, nodes)
+        means = layout.combined(old.each)
     if any(isinstance(x, jax.ShapeDtypeStruct) for x in fresh.each):
         fresh = layout.start(means)  # for the parts that are reset
     fresh = jax.tree.map(placing.fetch, fresh)
@@ -84,8 +84,6 @@ def resize(
         ]
         for k in _inherited(layout, old.each, buffers):
             each[k] = old.each[k][np.arange(n) % nodes]
-        for k in layout.ties.counters:
-            each[k] = shares.divided(means[k], n, layout.stacked[k])
         exact = [x[:: rows // n] for x in jax.tree.leaves(params)]
         zeros = [np.zeros_like(x) for x in fresh.remainder]
         each, remainder = layout.with_exact(each, exact, zeros)
@@ -120,7 +118,7 @@ def _inherited(layout: Layout, each: list, buffers: set[str]) -> set[int]:
     tied = itertools.chain(
         layout.params.indices, *ties.copies, *ties.moments, *ties.followers
     )
-    beside = {*np.flatnonzero(layout.stacked).tolist()} - {*tied} - ties.counters
+    beside = {*np.flatnonzero(layout.stacked).tolist()} - {*tied} - ties.totals
     names = layout.ordinary.form.names()
 
     def is_data(k: int) -> bool:

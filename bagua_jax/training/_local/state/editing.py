@@ -11,7 +11,7 @@ from jax.core import Tracer
 from bagua_jax._internal import param_paths
 from bagua_jax.training._local.analysis.tracing import Ordinary
 from bagua_jax.training._local.arrays import by_name, objects, placing, trees
-from bagua_jax.training._local.state import model_copy, shares
+from bagua_jax.training._local.state import model_copy
 from bagua_jax.training._local.state.layout import Arrays, Layout
 
 
@@ -130,9 +130,6 @@ def apply(edit: Edit, arrays: Arrays, old: Layout, layout: Layout) -> Arrays:
             if (jnp.shape(x), x.dtype) == (like.shape, like.dtype):
                 return x
         with placing.context(layout.workers.mesh):
-            if k in shared and k in layout.ties.counters:  # as in an ordinary state
-                n = layout.workers.shape[0]
-                x = shares.divided(jnp.asarray(x, like.dtype), n, layout.stacked[k])
             return placing.filled(x, like.shape, like.dtype, like.sharding)
 
     new = arrays._replace(each=[placed(*pair) for pair in enumerate(layout.types.each)])

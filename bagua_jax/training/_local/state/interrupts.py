@@ -70,3 +70,26 @@ def rescuing(state: LocalState) -> Iterator[Callable[[LocalState], None]]:
         release()
         if is_main and signal.getsignal(signal.SIGINT) is on_interrupt:
             signal.signal(signal.SIGINT, handler)
+
+
+class Postponed:
+    """Keeps an exception that interrupts a wait, until the step has its new state.
+
+    Such a step starts its remaining programs, and waits for none of them.
+    """
+
+    def __init__(self) -> None:
+        self._error: BaseException | None = None
+
+    def wait(self, block: Callable[[], object]) -> None:
+        """Call a function that blocks, unless an earlier one was interrupted."""
+        if self._error is None:
+            try:
+                block()
+            except BaseException as error:  # such as from the handler of a signal
+                self._error = error
+
+    def release(self) -> None:
+        """Raise the exception, if there was one."""
+        if self._error is not None:
+            raise self._error

@@ -5,7 +5,7 @@ import functools
 import math
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, NotRequired, TypedDict
+from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 
 import jax
 import jax.numpy as jnp
@@ -14,7 +14,7 @@ import optax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import complex_pairs, precision, warning
-from bagua_jax._internal.old_versions import layouts, shuffled_blocks
+from bagua_jax._internal.old_versions import counter_shares, layouts, shuffled_blocks
 from bagua_jax._internal.remainders import is_narrow, rounded
 from bagua_jax._internal.selecting import Selection
 from bagua_jax.training._local.analysis.ties import Ties
@@ -22,7 +22,7 @@ from bagua_jax.training._local.analysis.tracing import Ordinary
 from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.arrays.pieces import InPieces
 from bagua_jax.training._local.checks import algorithm_checks
-from bagua_jax.training._local.state import by_node, shares
+from bagua_jax.training._local.state import by_node, restoring
 from bagua_jax.training._local.state.exchange import Exchange
 from bagua_jax.training._per_worker import home_mesh, meshes
 from bagua_jax.training.workers import Workers
@@ -37,12 +37,17 @@ class LocalState(TypedDict):
     # Only if `Exchange.similar` has names: [{name: 0}, ...]. It says that the arrays of
     # these parameters in "exchange" have the sharding of their own parameter.
     similar: NotRequired[list]
+    # Only if the step counts rows or tokens; see `old_versions.counter_shares`.
+    totals: NotRequired[list]
+    # It also has one entry whose value is None; see `restoring`.
 
 
 def is_local_state(state: Any) -> bool:
     """Return whether a state is that of all workers, and not an ordinary one."""
-    keys = set(state) if isinstance(state, dict) else set()
-    return {"each"} <= keys <= LocalState.__annotations__.keys() and len(keys) > 1
+    if not isinstance(state, dict) or "each" not in state:
+        return False
+    others = [x for key, x in state.items() if key not in LocalState.__annotations__]
+    return len(others) < len(state) - 1 and not jax.tree.leaves(others)
 
 
 class Arrays(NamedTuple):
@@ -61,6 +66,7 @@ class Layout:
         stacked: for each of its arrays, whether each worker has its own.
         params: which of its arrays are exchanged.
         ties: which of its arrays belong to these.
+        totals: the counters of rows, by their paths.
         narrow: the parameters that are narrower than float32; each has a remainder.
         exchange: the algorithm.
         parts: if a node has that algorithm's state once, in how many parts; else 0. See
@@ -95,6 +101,10 @@ class Layout:
         self.whole_host = self.host
         self.ordinary, self.stacked, self.params = ordinary, list(stacked), params
         self.ties, self.workers, self._algorithm = ties, workers, algorithm
+        self.totals = {restoring.path_of(ordinary, k): k for k in sorted(ties.totals)}
+        first = restoring.path_of(ordinary, params.indices[0])
+        is_free = first and first not in LocalState.__annotations__
+        self._empty_entry = {first: None} if is_free else {}
         self.narrow = [k for k in params.indices if is_narrow(ordinary.types[k])]
         axis, sizes = workers.axes[0], dict(getattr(workers.mesh, "shape", {}))
         # Axes of size 1 are left out, because they would only make more buckets.
@@ -244,26 +254,36 @@ class Layout:
 
     # --- between the dict and its arrays ---
 
-    def wrap(self, arrays: Arrays) -> LocalState:
+    def wrap(self, arrays: Arrays, is_first: bool = False) -> LocalState:
         """Return the state with these arrays, on the user's mesh."""
         each, remainder = self.to_home((arrays.each, arrays.remainder))
         exchange = arrays.exchange if self.is_apart else self.to_home(arrays.exchange)
-        return self.as_state(Arrays(each, exchange, remainder))
+        return self.as_state(Arrays(each, exchange, remainder), is_first)
 
-    def as_state(self, arrays: Arrays) -> LocalState:
-        """Return the state with these arrays, wherever they are."""
+    def as_state(self, arrays: Arrays, is_first: bool = False) -> LocalState:
+        """Return the state with these arrays, wherever they are.
+
+        ``is_first`` says that it is the result of ``init``.
+        """
         state: LocalState = {
             "each": self.ordinary.form.unflatten(arrays.each),
             "exchange": self.exchange.structure.unflatten(arrays.exchange),
             "remainder": arrays.remainder,
         }
+        param = arrays.each[self.params.indices[0]]
         if names := self.exchange.similar:
-            zero = jax.ShapeDtypeStruct((), jnp.int32)
-            is_abstract = isinstance(arrays.each[0], jax.ShapeDtypeStruct)
-            zero = zero if is_abstract else jax.device_put(np.int32(0))
-            zero = placing.put(zero, self.on_home(P()))
+            zero = self._mark(np.zeros((), np.int32), param)
             state["similar"] = [{name: zero} for name in names]
-        return state
+        if self.totals:
+            mark = self._mark(np.full(param.shape[0], not is_first, np.int32), param)
+            state["totals"] = [{name: mark} for name in self.totals]
+        return cast(LocalState, {**state, **self._empty_entry})
+
+    def _mark(self, value: np.ndarray, like: Any) -> Any:
+        """Place the numbers of an entry that names arrays; abstract if ``like`` is."""
+        is_abstract = isinstance(like, jax.ShapeDtypeStruct)
+        x = trees.type_of(value) if is_abstract else jax.device_put(value)
+        return placing.put(x, self.on_home(P()))
 
     def to_home(self, tree: Any) -> Any:
         """Move arrays to the mesh on which the user has them."""
@@ -281,6 +301,7 @@ class Layout:
         """
         layouts.refuse_old(state.get("exchange"), "local_training")
         shuffled_blocks.refuse_old(state, self.exchange.similar)
+        counter_shares.refuse_old(state, self.totals)
         arrays = Arrays(
             trees.flatten(state["each"])[0],
             *(jax.tree.leaves(state.get(key)) for key in Arrays._fields[1:]),
@@ -352,10 +373,13 @@ class Layout:
         with placing.context(self.host):
             return self._start_exchange(masters)
 
-    def average(self, arrays: Arrays) -> list:
-        """Return the arrays of the workers' mean state, in the trainer's shardings."""
+    def average(self, arrays: Arrays, used: np.ndarray | None = None) -> list:
+        """Return the arrays of the workers' mean state, in the trainer's shardings.
+
+        ``used`` is [n] bool, and leaves out the other workers.
+        """
         with placing.context(self.workers.mesh):
-            means = self._mean(arrays._replace(exchange=[]))
+            means = self._mean(arrays._replace(exchange=[]), used)
         return [
             self.to_home(x) if t.sharding is None else placing.put(x, t.sharding)
             for x, t in zip(means, self.ordinary.types, strict=True)
@@ -367,9 +391,6 @@ class Layout:
             jnp.broadcast_to(jnp.array(x, t.dtype), (n,) * yes + t.shape)
             for x, t, yes in zip(arrays, self.ordinary.types, self.stacked, strict=True)
         ]
-        for k in self.ties.counters:
-            whole = jnp.array(arrays[k], each[k].dtype)
-            each[k] = shares.divided(whole, n, self.stacked[k])
         zeros = [jnp.zeros(each[k].shape, jnp.float32) for k in self.narrow]
         masters = [each[k] for k in self.ties.masters]
         return Arrays(
@@ -379,27 +400,26 @@ class Layout:
     def _init_exchange(self, masters: Sequence[Any]) -> list:
         return self.exchange.init(list(map(complex_pairs.split, masters)))
 
-    def _average(self, arrays: Arrays) -> list:
+    def _average(self, arrays: Arrays, used: Any) -> list:
         each, exact = list(arrays.each), self.exact(arrays.each, arrays.remainder)
         for x, p, copies in zip(
             exact, self.params.indices, self.ties.copies, strict=True
         ):
             for k in (p, *copies):
                 each[k] = complex_pairs.join(x, self.ordinary.types[k])
-        means = self.combined(each, self.workers.shape[0])
+        means = self.combined(each, used)
         pairs = zip(means, self.ordinary.types, strict=True)
         return [jnp.array(x, t.dtype) for x, t in pairs]
 
-    def combined(self, each: Sequence[Any], n: int) -> list:
-        """Return the mean of each array of n workers; of a counter, the total."""
-        return [
-            shares.total(x, n, yes)
-            if k in self.ties.counters
-            else mean(x)
-            if yes
-            else x
-            for k, (x, yes) in enumerate(zip(each, self.stacked, strict=True))
-        ]
+    def combined(self, each: Sequence[Any], used: Any = None) -> list:
+        """Return the workers' mean of each array; of a key, the first worker's."""
+
+        def combine(k: int, x: Any) -> Any:
+            is_raw_key = x.dtype == jnp.uint32 and k not in self.ties.totals
+            return x[0] if is_raw_key or trees.is_key(x) else mean(x, used)
+
+        pairs = enumerate(zip(each, self.stacked, strict=True))
+        return [combine(k, x) if yes else x for k, (x, yes) in pairs]
 
     def _average_masters(self, arrays: Arrays) -> list:
         exact = self.exact(arrays.each, arrays.remainder)
@@ -409,19 +429,17 @@ class Layout:
         return jit(fn, out_shardings=None if self.workers.mesh is None else shardings)
 
 
-def mean(x: jax.Array) -> jax.Array:
-    """Average [n, ...] over the workers.
-
-    Integers are rounded. Keys are those of the first worker, and so are arrays of
-    uint32, which are usually keys.
-    """
-    if trees.is_key(x) or x.dtype == jnp.uint32:
-        return x[0]
+def mean(x: jax.Array, used: Any = None) -> jax.Array:
+    """Average [n, ...] over the workers, or the ``used`` ones; integers are rounded."""
+    where = None if used is None else used.reshape(-1, *[1] * (x.ndim - 1))
     if jnp.issubdtype(x.dtype, jnp.inexact):
-        return jnp.mean(x, 0, dtype=precision.wide_dtype(x)).astype(x.dtype)
-    wide = x.astype(jnp.promote_types(x.dtype, jnp.int32))
-    offset = jnp.mean(wide - wide[:1], 0)  # because float32 would round large counts
-    return (wide[0] + jnp.round(offset).astype(wide.dtype)).astype(x.dtype)
+        return jnp.mean(x, 0, precision.wide_dtype(x), where=where).astype(x.dtype)
+    # A float would round large counts, and their sum would overflow.
+    wide = x if x.dtype.itemsize >= 4 else x.astype(jnp.int32)
+    count = len(x) if used is None else used.sum(dtype=wide.dtype)
+    parts, rests = jnp.divmod(wide, count)
+    rest = jnp.round(jnp.mean(rests, 0, where=where)).astype(wide.dtype)
+    return (parts.sum(0, wide.dtype, where=where) + rest).astype(x.dtype)
 
 
 def check_placement(ordinary: Ordinary, workers: Workers) -> None:

@@ -142,28 +142,18 @@ def cocktail_sgd(
             if progress.size == 0:
                 return progress, error, owner_error
             shard = primitives.node_shard(progress, axis_name, caller, "zero")
-            size = shard.value.shape[0]
-            length = -(-size // n)
-            require_indexable(caller, length)
             mask_key, codec_key = jax.random.split(key)
-            mask = draw_places(mask_key, length, kept(ratio, length))
-            check_length(mask.shape[0])
-
-            def to_parts(x):  # one row per owner; all rows use the same mask
-                return jnp.pad(x, (0, n * length - size)).reshape(n, length)
-
-            def set_masked(x, values):  # replaces the elements inside the mask
-                rows = to_parts(x).at[:, mask].set(values.reshape(n, -1))
-                return rows.reshape(-1)[:size]
+            mask = _Mask.draw(caller, mask_key, ratio, shard.value.size, n)
+            check_length(len(mask.places))
+            is_part = owner_error.shape != progress.shape  # see `memory`
 
             delta = shard.value + shard.take(error)
-            is_part = owner_error.shape != progress.shape  # see `memory`
             if is_part:
-                unsent = owner_error[mask]
+                unsent = owner_error[mask.places]
             else:
                 owner_error = shard.take(owner_error)
-                unsent = to_parts(owner_error)[:, mask].reshape(-1)
-            masked = poisoned(to_parts(delta)[:, mask].reshape(-1), delta)
+                unsent = mask.get(owner_error)
+            masked = poisoned(mask.get(delta), delta)
             move, new_errors = primitives.c_lp_s(
                 masked,
                 compressor,
@@ -172,16 +162,13 @@ def cocktail_sgd(
                 key=codec_key,
             )
             if is_part:
-                owner_error = owner_error.at[mask].set(new_errors.owner)
+                owner_error = owner_error.at[mask.places].set(new_errors.owner)
             else:
-                owner_error = shard.put(set_masked(owner_error, new_errors.owner))
-            return (
-                shard.gather(
-                    set_masked(zeros_after(delta.shape, delta.dtype, move), move)
-                ),
-                shard.put(set_masked(delta, new_errors.worker), error),
-                owner_error,
-            )
+                owner_error = shard.put(mask.set(owner_error, new_errors.owner))
+            move = mask.set(zeros_after(delta.shape, delta.dtype, move), move)
+            move = shard.gather(move)
+            error = shard.put(mask.set(delta, new_errors.worker), error)
+            return move, error, owner_error
 
         progress = weights.worker_copy(updates, axis_name)
         keys = jax.random.fold_in(state.key, state.count)
@@ -214,3 +201,33 @@ def cocktail_sgd(
         bucket_bytes,
         model_copy=weights.SharedCopy("shared"),
     )
+
+
+class _Mask(NamedTuple):
+    """The same random places in each owner's part of a vector."""
+
+    places: jax.Array
+    owners: int
+    length: int  # of a part
+
+    @classmethod
+    def draw(
+        cls, caller: str, key: jax.Array, ratio: float, size: int, owners: int
+    ) -> "_Mask":
+        """Draw a share ``ratio`` of the places, for a vector of ``size`` elements."""
+        length = -(-size // owners)
+        require_indexable(caller, length)
+        return cls(draw_places(key, length, kept(ratio, length)), owners, length)
+
+    def get(self, x: jax.Array) -> jax.Array:
+        """Return the elements inside the mask."""
+        return self._parts(x)[:, self.places].reshape(-1)
+
+    def set(self, x: jax.Array, values: jax.Array) -> jax.Array:
+        """Replace the elements inside the mask."""
+        parts = self._parts(x).at[:, self.places].set(values.reshape(self.owners, -1))
+        return parts.reshape(-1)[: x.size]
+
+    def _parts(self, x: jax.Array) -> jax.Array:
+        padded = jnp.pad(x, (0, self.owners * self.length - x.size))
+        return padded.reshape(self.owners, self.length)

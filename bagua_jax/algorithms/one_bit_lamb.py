@@ -1,6 +1,8 @@
 """1-bit LAMB: LAMB, then momentum averaged in one bit, with a rate for each layer."""
 
+import functools
 import math
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -249,49 +251,60 @@ def one_bit_lamb(
         wide = precision.wide(params)
         direction = moments.decayed(adam, wide, weight_decay, caller)
         rate = rates.at(learning_rate, state.count)
-
-        def layer_rates(elements, m, x, a, d, growth, statistics):
-            """Return the negated learning rates and new statistics of all leaves.
-
-            For each leaf, m, x, a and d are the sums of squares of the momentum, the
-            parameters, Adam's direction, and that direction with weight decay.
-            """
-            scale, ratio, factor = statistics.reshape(-1, 3).T
-            scale = jnp.where(warm, jnp.sqrt(_saturated(m) / elements), scale)
-            x_norm, a_norm, d_norm = jnp.sqrt(x), jnp.sqrt(a), jnp.sqrt(d)
-            zero = (x_norm == 0) | (d_norm == 0)
-            divisor = jnp.where(d_norm == 0, 1, d_norm)
-
-            trust = jnp.where(zero, 1, jnp.clip(x_norm / divisor, min_coeff, max_coeff))
-            average = coeff_beta * ratio + (1 - coeff_beta) * trust
-            ratio = jnp.where(warm & ~zero, average, ratio)
-
-            share = jnp.minimum(a_norm / divisor, 1)
-            now = jnp.clip(1 + share * (growth - 1), factor_min, factor_max)
-            factor = jnp.clip(
-                now, factor * (1 - factor_threshold), factor * (1 + factor_threshold)
-            )
-            frozen_ratio = factor * ratio / (1 - coeff_beta**warmup_steps)
-            layer_rate = jnp.negative(rate) * jnp.where(warm, trust, frozen_ratio)
-            return layer_rate, jnp.stack([scale, ratio, factor], axis=-1).ravel()
-
         elements = jax.tree.map(
             lambda s, x: jnp.full_like(s[0], max(x.size, 1)), state.layers, params
         )
-        squares = (_sum_squares(tree) for tree in (mu, wide, adam, direction))
+        squares = map(_sum_squares, (mu, wide, adam, direction))
         growth = jax.tree.map(lambda v, w: _max_rms_ratio(v, w, eps), frozen, fresh)
-        scalar_plan, statistics_plan = (
-            buckets.plan(x, math.inf, axis_name) for x in (elements, state.layers)
+        layer_rate, layers = _for_all_layers(
+            functools.partial(layer_rates, rate, warm),
+            (elements, *squares, growth),
+            state.layers,
+            axis_name,
         )
-        sums = (scalar_plan.pack(tree) for tree in (elements, *squares, growth))
-        results = map(layer_rates, *sums, statistics_plan.pack(state.layers))
-        layer_rate, layers = zip(*results, strict=True)
-        new_updates = optax.tree.mul(direction, scalar_plan.unpack(layer_rate))
-        return new_updates, OneBitLambState(
-            step, state.key, mu, nu, frozen, statistics_plan.unpack(layers), error
+        new_state = OneBitLambState(step, state.key, mu, nu, frozen, layers, error)
+        return optax.tree.mul(direction, layer_rate), new_state
+
+    def layer_rates(rate, warm, elements, m, x, a, d, growth, statistics):
+        """Return the negated learning rates and new statistics of all leaves.
+
+        For each leaf, m, x, a and d are the sums of squares of the momentum, the
+        parameters, Adam's direction, and that direction with weight decay.
+        """
+        scale, ratio, factor = statistics.reshape(-1, 3).T
+        scale = jnp.where(warm, jnp.sqrt(_saturated(m) / elements), scale)
+        x_norm, a_norm, d_norm = jnp.sqrt(x), jnp.sqrt(a), jnp.sqrt(d)
+        zero = (x_norm == 0) | (d_norm == 0)
+        divisor = jnp.where(d_norm == 0, 1, d_norm)
+
+        trust = jnp.where(zero, 1, jnp.clip(x_norm / divisor, min_coeff, max_coeff))
+        average = coeff_beta * ratio + (1 - coeff_beta) * trust
+        ratio = jnp.where(warm & ~zero, average, ratio)
+
+        share = jnp.minimum(a_norm / divisor, 1)
+        now = jnp.clip(1 + share * (growth - 1), factor_min, factor_max)
+        factor = jnp.clip(
+            now, factor * (1 - factor_threshold), factor * (1 + factor_threshold)
         )
+        frozen_ratio = factor * ratio / (1 - coeff_beta**warmup_steps)
+        layer_rate = jnp.negative(rate) * jnp.where(warm, trust, frozen_ratio)
+        return layer_rate, jnp.stack([scale, ratio, factor], axis=-1).ravel()
 
     return gradients.transform(caller, init, update, axis_name, bucket_bytes)
+
+
+def _for_all_layers(
+    rule: Callable[..., tuple[jax.Array, jax.Array]],
+    scalars: Sequence[Any],
+    statistics: Any,
+    axis_name: AxisName,
+) -> tuple[Any, Any]:
+    """Apply a rule to vectors that join the numbers of all leaves, for few kernels."""
+    scalar_plan = buckets.plan(scalars[0], math.inf, axis_name)
+    statistics_plan = buckets.plan(statistics, math.inf, axis_name)
+    vectors = *map(scalar_plan.pack, scalars), statistics_plan.pack(statistics)
+    results, new_statistics = zip(*map(rule, *vectors), strict=True)
+    return scalar_plan.unpack(results), statistics_plan.unpack(new_statistics)
 
 
 def _sum_squares(tree: Any) -> Any:

@@ -46,7 +46,11 @@ def locodl(compressor, *, axis_name: str, local_steps: int, seed: int = 0):
         x, y, u, v = weights.every_h_steps(talk, count, local_steps, x, y, u, v)
         return x, _State(count + 1, key, y, u, v)
 
-    return weights.transform("locodl", init, step, axis_name)
+    def recover(state, restart):  # the workers' mean of u must stay -v
+        mean = optax.tree.scale(-1, state.v)
+        return state._replace(u=restart.with_mean(state.u, mean))
+
+    return weights.transform("locodl", init, step, axis_name, recover=recover)
 
 
 # Stored runs have this name, and lists of algorithms should not show an example.

@@ -1,8 +1,8 @@
 """What every registered algorithm does to fit among the transforms of optax.
 
 :mod:`.place` refuses a wrong place in a chain, :mod:`.effects` finds out what the
-other transforms do, and :mod:`.purity` which of them it may trace. :mod:`.templates`
-serves ``optax.tree.map_params``.
+other transforms do, :mod:`.probing` runs them for it, and :mod:`.purity` tells which of
+them may be traced. :mod:`.templates` serves ``optax.tree.map_params``.
 :mod:`.own_momentum` refuses a second momentum. :mod:`.per_worker` types an optimizer
 before an exchange of models, and :mod:`.taking_back` finds out whether it undoes that
 exchange.

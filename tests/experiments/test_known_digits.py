@@ -280,8 +280,10 @@ def test_runs_that_stall_in_rounding_errors_are_the_same(fine, compare, tmp_path
 
 def test_a_target_within_the_rounding_errors_ranks_nothing(fine, compare):
     target = max(run.summary[GAP] for run in fine)
-    _, texts = compare(fine, until=target, against="rounds", by="algorithm")
-    assert "*" not in texts["md"] and "compute: float64" in texts["md"]
+    for flags in {"by": "algorithm"}, {"panel": "speedup:algorithm"}:
+        result, texts = compare(fine, until=target, against="rounds", **flags)
+        assert "*" not in texts["md"] and "compute: float64" in texts["md"]
+        assert result.table["gain"].isna().all()
 
 
 def made(values, metric=GAP, **settings):

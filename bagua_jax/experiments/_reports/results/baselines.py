@@ -106,9 +106,10 @@ def joined(
 
     The gain is the baseline's mean cost over the point's. Its error is that of
     ``(baseline - gain * cost) / mean cost``, in which equal seeds are paired. All three
-    are missing if no baseline fits, or if it costs nothing. So are ``gain_low`` and
-    ``gain_high``, the range that the costs' ranges allow. ``cost``, ``cost_error``,
-    ``cost_low`` and ``cost_high`` repeat the point.
+    are missing if no baseline fits, if it costs nothing, or if rounding errors decide
+    about the target. So are ``gain_low`` and ``gain_high``, the range that the costs'
+    ranges allow. ``cost``, ``cost_error``, ``cost_low`` and ``cost_high`` repeat the
+    point.
     """
     import pandas
 
@@ -121,7 +122,8 @@ def joined(
     at = points["x"].to_numpy() if baseline.shares_x else np.nan
     columns = {"key": keys, "x": at, "mean": means, "low": points["low"].to_numpy()}
     rows = pandas.DataFrame(columns).reset_index()
-    bases = rows.loc[points.index.isin([*baseline.settings]) & (means > 0)]
+    candidates = [] if table.is_target_rounded else [*baseline.settings]
+    bases = rows.loc[points.index.isin(candidates) & (means > 0)]
     pairs = rows.merge(bases, on="key", suffixes=("", "_base"))
     pairs = pairs.loc[pairs["x_base"].isna() | (pairs["x_base"] == pairs["x"])]
     least = pairs.groupby("index")["low_base"].min()  # any of them may be the cheapest

@@ -16,6 +16,7 @@ from bagua_jax import Workers, asynchrony, primitives
 from bagua_jax._internal import warning
 from bagua_jax._internal.jaxprs import seeded
 from bagua_jax._internal.system import stopping
+from bagua_jax.asynchrony._islands.model import possible_variance
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._jobs import slurm
 from bagua_jax.experiments._jobs.supervise import beat
@@ -326,6 +327,8 @@ def _make_island(
             setting.store or folder / "store",
             params,
             learner=worker,
+            # A task trains all its parameters, even one with the name of a variance.
+            statistics=(lambda _: ()) if possible_variance(params) else None,
             quorum=setting.quorum,
             grace_s=setting.grace_s,
             first_quorum=setting.quorum or run.workers,

@@ -40,11 +40,10 @@ WIDTH, LAYERS, WORDS, ROWS, LENGTH = 768, 6, 50_258, 2, 64  # rows of one worker
 TX = optax.adamw(1e-4)
 H100S = planning.Cluster.parse("1x8:h100")
 STACK = jax.ShapeDtypeStruct((9, 2048, 8192), jnp.float32)  # the model for H100s
-REPORT = {"not_finite": "report"}
 CASES = {  # devices of a worker, and arguments
     "2 x 1": (1, {}),
-    "2 x 1, report": (1, REPORT),
-    "2 x 1, report, background": (1, REPORT | {"background": True}),
+    "2 x 1, background": (1, {"background": True}),
+    "2 x 1, undo": (1, {"not_finite": "undo"}),
     "2 x 2": (2, {}),
 }
 
@@ -122,9 +121,10 @@ def measure(shards: int, options: dict, steps: int) -> dict[str, float]:
 
     def compile_quiet_step():
         program, _, (arrays, inputs) = step._prepare(FlatState(local), (whole,), {})
-        jitted = program.alone if options else program.jitted
+        is_apart = step._runner is not None
+        jitted = program.alone if is_apart else program.jitted
         with jax.set_mesh(workers.mesh):
-            arrays = arrays._replace(exchange=[]) if options else arrays
+            arrays = arrays._replace(exchange=[]) if is_apart else arrays
             return jitted.lower(arrays, inputs).compile()
 
     seconds, compiled = cpu_seconds(compile_quiet_step)
@@ -152,7 +152,7 @@ def on_h100s(algorithm: optax.GradientTransformation, **options):
     def gradient(params, batch):
         with jax.named_scope("backward_pass"):  # not counted
             grads = jax.tree.map(
-                lambda w: jnp.broadcast_to(batch[0], w.shape) * w, params
+                lambda w: jnp.broadcast_to(batch.mean(), w.shape) * w, params
             )
             return 0.0, jax.lax.optimization_barrier(grads)
 
@@ -194,7 +194,7 @@ def h100_memory(background: bool) -> tuple[float, float]:
                 for x in program.inputs
             ]
             with jax.sharding.use_abstract_mesh(mesh):
-                traced = program.jitted.trace(np.float32(0), *inputs)
+                traced = program.jitted.trace(np.float32(0), None, *inputs)
             lowered = traced.lower(lowering_platforms=("cuda",))
             added.append(compile_lowered(lowered, H100S).memory.total - 4 * STACK.size)
     return round(held / STACK.size, 2), round(max(added) / STACK.size, 2)

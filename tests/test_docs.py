@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 import yaml
 from newcomer import environment
+from pages import ROOT, Page
 
 from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import studies
@@ -24,36 +25,30 @@ from bagua_jax.experiments._config import claims
 from bagua_jax.experiments.cli import COMMANDS, main
 from experiments import config_fields
 
-ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
 PAGES = {
-    os.path.relpath(page, DOCS): page.read_text(encoding="utf-8")
+    os.path.relpath(page, DOCS): Page(page)
     for folder in (DOCS, ROOT / "experiments")
     for page in sorted(folder.rglob("*.md"))
     if "_build" not in page.parts
 }
-
-
-def blocks(name: str, language: str) -> list[str]:
-    """Return the fenced blocks of a page that are in the given language."""
-    return re.findall(rf"^```{language}\n(.*?)^```", PAGES[name], re.M | re.S)
-
-
-SESSIONS = [name for name, text in PAGES.items() if ">>> " in text]
+SESSIONS = [name for name, page in PAGES.items() if ">>> " in page.text]
 TUTORIALS = ["first_transform", "first_study"]
 # The pages whose first example no other test runs in a fresh Python.
-PROGRAMS = [
-    name
-    for name in PAGES
-    for first in blocks(name, "python")[:1]
-    if ">>> " not in first and Path(name).stem not in TUTORIALS
-]
+OPENINGS = {
+    name: first.text
+    for name, page in PAGES.items()
+    for first in page.of("python")[:1]
+    if ">>> " not in first.text
+    and first.name not in page.programs()
+    and Path(name).stem not in TUTORIALS
+}
 
 
 @pytest.mark.release_except("tutorials/*")
-@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize("name", OPENINGS)
 def test_the_first_example_of_a_page_runs_in_a_fresh_python(name, tmp_path):
-    code = blocks(name, "python")[0]
+    code = OPENINGS[name]
     # These two train for long.
     code = code.replace("steps(20_000)", "steps(2)").replace(
         "version < 100", "version < 1"
@@ -89,7 +84,7 @@ sys.exit(failed > 0 or tried == 0)
 )
 def test_the_examples_of_a_page_print_their_output_in_a_fresh_python(name, tmp_path):
     # Remove the fences, or doctest would read a closing fence as expected output.
-    text = re.sub(r"^```.*$", "", PAGES[name], flags=re.MULTILINE)
+    text = re.sub(r"^```.*$", "", PAGES[name].text, flags=re.MULTILINE)
     (tmp_path / "page.txt").write_text(text, "utf-8")
     ran = subprocess.run(
         [sys.executable, "-c", DOCTEST],
@@ -104,7 +99,8 @@ def test_the_examples_of_a_page_print_their_output_in_a_fresh_python(name, tmp_p
 
 def test_a_page_that_makes_cpu_devices_also_chooses_the_cpu():
     """Otherwise its mesh takes the GPUs of a machine, and finds too few."""
-    pages = {k: x.lower() for k, x in PAGES.items() if "num_cpu_devices" in x.lower()}
+    texts = {name: page.text.lower() for name, page in PAGES.items()}
+    pages = {name: text for name, text in texts.items() if "num_cpu_devices" in text}
     assert pages and [k for k, x in pages.items() if "jax_platforms" not in x] == []
 
 
@@ -117,7 +113,7 @@ def test_quoted_error_messages_exist():
             parts = node.values if isinstance(node, ast.JoinedStr) else [node]
             texts = [x.value if isinstance(x, ast.Constant) else "" for x in parts]
             messages.append("".join(x for x in texts if isinstance(x, str)))
-    _, table = PAGES["errors.md"].split("\n| message |")
+    _, table = PAGES["errors.md"].text.split("\n| message |")
     quotes = re.findall(r"^\| `([^|]+?)` \|", table.partition("\n\n")[0], re.M)
     assert len(quotes) > 5
     for quote in quotes:
@@ -129,7 +125,7 @@ def test_the_learner_in_the_islands_tutorial_runs_and_resumes(
     tmp_path, monkeypatch, capsys
 ):
     monkeypatch.chdir(tmp_path)
-    [program] = blocks("tutorials/islands.md", "python")
+    program = PAGES["tutorials/islands.md"].code("learner.py")
     for begun, until in ((0, 3), (4, 5)):  # leaving merges the residual into version 4
         assert "version < 100" in program and "sleep(0.01)" in program
         quick = program.replace("sleep(0.01)", "sleep(0)")
@@ -140,9 +136,10 @@ def test_the_learner_in_the_islands_tutorial_runs_and_resumes(
 @pytest.mark.parametrize("name", TUTORIALS)
 def test_a_tutorial_prints_its_documented_output(name, tmp_path):
     """Run the blocks in order; a block that starts with a file name runs separately."""
-    found = blocks(f"tutorials/{name}.md", "python")
-    files = [block for block in found if block.startswith("# ")]
-    programs = ["\n".join(block for block in found if block not in files), *files]
+    page = PAGES[f"tutorials/{name}.md"]
+    files = page.files()
+    session = "\n".join(x.text for x in page.of("python") if x.name not in files)
+    programs = [session, *files.values()]
     printed = ""
     for program in programs:
         ran = subprocess.run(
@@ -154,7 +151,7 @@ def test_a_tutorial_prints_its_documented_output(name, tmp_path):
         )
         assert ran.returncode == 0, ran.stderr
         printed += ran.stdout
-    said = "".join(blocks(f"tutorials/{name}.md", "text"))
+    said = "".join(block.text for block in page.of("text"))
     number = r"\d+(?:\.\d+)?"
     words_of = functools.partial(re.sub, number, "N")
     # Not by their numbers, whose last digit depends on the processor.
@@ -169,12 +166,12 @@ def test_a_tutorial_prints_its_documented_output(name, tmp_path):
 
 def test_code_of_the_first_study_tutorial_appears_in_the_study_template():
     template = studies.notebooks()["template"][0].read_text("utf-8")
-    for block in blocks("tutorials/first_study.md", "python"):
-        assert block.strip() in template
+    for block in PAGES["tutorials/first_study.md"].of("python"):
+        assert block.text.strip() in template
 
 
 def test_the_config_of_the_first_comparison_tutorial_is_valid(tmp_path):
-    (text,) = blocks("tutorials/first_comparison.md", "yaml")
+    text = PAGES["tutorials/first_comparison.md"].code("mine.yaml")
     (tmp_path / "mine.yaml").write_text(text)
     assert main(["run", str(tmp_path / "mine.yaml"), "--check"]) == 0
 
@@ -182,8 +179,9 @@ def test_the_config_of_the_first_comparison_tutorial_is_valid(tmp_path):
 @pytest.mark.release
 def test_the_own_task_guide_runs_and_trains_an_accurate_model(tmp_path):
     """Write the files of own_task.md and run its commands with one algorithm."""
-    for text in blocks("own_task.md", "python") + blocks("own_task.md", "yaml"):
-        (tmp_path / text.split()[1]).write_text(text)
+    page = PAGES["own_task.md"]
+    for name, text in page.files().items():
+        (tmp_path / name).write_text(text)
 
     def python(*words: str) -> str:
         return subprocess.check_output(
@@ -197,7 +195,7 @@ def test_the_own_task_guide_runs_and_trains_an_accurate_model(tmp_path):
         )
 
     python("make_csv.py")
-    for line in blocks("own_task.md", "bash")[0].splitlines():
+    for line in page.code("run-table").splitlines():
         words = [
             "-m",
             "bagua_jax.experiments",
@@ -210,14 +208,14 @@ def test_the_own_task_guide_runs_and_trains_an_accurate_model(tmp_path):
     assert (tmp_path / "runs/flowers-sweep/report.html").exists()
     assert "bytegrad: 9 runs" in printed
     assert python(*words, "--check").count(": finished") == 9
-    for line in blocks("own_task.md", "bash")[1:]:  # a flax model, and four functions
+    for line in map(page.code, ["run-model", "run-functions"]):
         flags = "--algorithms", "bytegrad", "--no-figures"
         printed = python("-m", "bagua_jax.experiments", *shlex.split(line)[1:], *flags)
         assert accuracy(printed) > 80
 
 
 def test_the_config_reference_documents_every_field():
-    page = PAGES["configs.md"]
+    page = PAGES["configs.md"].text
     named = re.findall(r"^\| `(\w+)` \|", page, re.M)
     for kind in config.ExperimentConfig, config.AlgorithmConfig, config.OptimizerConfig:
         assert {field.name for field in dataclasses.fields(kind)} <= set(named)
@@ -226,7 +224,7 @@ def test_the_config_reference_documents_every_field():
 
 
 def test_claims_on_the_page_on_configs_are_valid():
-    (text,) = (x for x in blocks("configs.md", "yaml") if x.startswith("claims:"))
+    text = PAGES["configs.md"].code("claims")
     for line in yaml.safe_load(text)["claims"]:
         assert claims.parse(line).names
 

@@ -19,50 +19,21 @@ import sys
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
 
 import jax
 import numpy as np
 import optax
 import pytest
 from newcomer import environment
+from pages import ROOT, Block, Page, fenced_blocks, patched
 
 import bagua_jax
 from bagua_jax.algorithms import bytegrad
 from bagua_jax.experiments import _config as config
 
-ROOT = Path(__file__).parents[1]
-README = ROOT / "README.md"
+README = Page("README.md")
 LANGUAGES = ("python", "diff", "bash", "console", "yaml", "text")
 SECONDS = 1200
-
-
-class Block(NamedTuple):
-    """A fenced block: its language, the number of its first line, and its text."""
-
-    language: str
-    line: int
-    text: str
-
-
-def fenced_blocks(markdown: str) -> list[Block]:
-    """Return all fenced blocks, including indented ones, without their indentation."""
-    blocks: list[Block] = []
-    fence, indent, language, start = "", "", "", 0
-    lines = markdown.splitlines()
-    for number, line in enumerate(lines, 1):
-        if not fence:
-            if match := re.match(r"(\s*)(`{3,}|~{3,})\s*([\w-]*)", line):
-                indent, fence, language = match.groups()
-                start = number + 1
-        elif re.fullmatch(rf"\s*{fence[0]}{{{len(fence)},}}\s*", line):
-            inside = [
-                text.removeprefix(indent) for text in lines[start - 1 : number - 1]
-            ]
-            blocks.append(Block(language, start, "\n".join(inside) + "\n"))
-            fence = ""
-    assert not fence, f"README.md:{start - 1}: the block is never closed"
-    return blocks
 
 
 def commands(block: Block) -> list[tuple[int, str]]:
@@ -82,14 +53,6 @@ def commands(block: Block) -> list[tuple[int, str]]:
         found += [(number, p) for p in parts if p and not p.startswith("#")]
         pending = ""
     return found
-
-
-BLOCKS = fenced_blocks(README.read_text(encoding="utf-8"))
-
-
-def of(*languages: str) -> list[Block]:
-    """Return the README's blocks in these languages."""
-    return [block for block in BLOCKS if block.language in languages]
 
 
 def run(command: list[str], folder: Path, where: str, gpus: int = 1) -> str:
@@ -118,7 +81,7 @@ def check_clone(words: list[str]) -> None:
 
 def check_cd(words: list[str]) -> None:
     """Check that ``cd`` enters the clone, the only folder that a README can know."""
-    lines = [line for b in of("bash", "console") for _, line in commands(b)]
+    lines = [line for b in README.of("bash", "console") for _, line in commands(b)]
     addresses = [shlex.split(x, comments=True)[-1] for x in lines if "git clone" in x]
     clones = [a.rstrip("/").split("/")[-1].removesuffix(".git") for a in addresses]
     assert words[1] in clones, f"cd {words[1]}: the README clones {clones}"
@@ -192,16 +155,12 @@ def run_or_check(line: str, folder: Path, where: str) -> None:
 
 
 def test_readme_has_code_to_run():
-    assert of("python"), "README.md has no python block"
-    assert of("bash", "console"), "README.md has no bash block"
+    assert README.of("python"), "README.md has no python block"
+    assert README.of("bash", "console"), "README.md has no bash block"
 
 
 def test_every_block_names_a_known_language():
-    unknown = [f"README.md:{b.line}: {b.language!r}" for b in BLOCKS]
-    unknown = [
-        u for u, b in zip(unknown, BLOCKS, strict=True) if b.language not in LANGUAGES
-    ]
-    assert unknown == []
+    assert [x for x in README.blocks if x.language not in LANGUAGES] == []
 
 
 def printed(code: str, folder: Path, gpus: int = 1) -> str:
@@ -209,16 +168,11 @@ def printed(code: str, folder: Path, gpus: int = 1) -> str:
     return run([sys.executable, "-W", "error", "pasted.py"], folder, code, gpus)
 
 
-def output_of(block: Block) -> str:
-    following = next(x for x in BLOCKS if x.line > block.line)
-    return following.text if following.language == "text" else ""
-
-
-@pytest.mark.parametrize("block", of("python"), ids=lambda b: f"line{b.line}")
+@pytest.mark.parametrize("block", README.of("python"), ids=lambda b: f"line{b.line}")
 def test_each_python_block_runs_as_a_standalone_script(block: Block, tmp_path: Path):
     output = printed(block.text, tmp_path)
-    if expected := output_of(block):
-        assert output == expected
+    if block.output:
+        assert output == block.output
 
 
 PLAIN_STEP = """
@@ -232,19 +186,6 @@ def step(params, opt_state, feedback, batch):
     updates, opt_state = tx.update(grads, opt_state, params)
     return optax.apply_updates(params, updates), opt_state, feedback
 """
-
-
-def patched(program: str, diff: str) -> str:
-    """Apply a diff whose hunks are separated by ``...``, keeping the indentation."""
-    for hunk in diff.split("  ...\n"):
-        lines = hunk.splitlines(keepends=True)
-        first = next(line[2:] for line in lines if line[0] != "+")
-        (indent,) = re.findall(rf"^( *){re.escape(first)}", program, re.M)
-        old = "".join(indent + line[2:] for line in lines if line[0] != "+")
-        new = "".join(indent + line[2:] for line in lines if line[0] != "-")
-        assert old in program
-        program = program.replace(old, new)
-    return program
 
 
 @pytest.mark.parametrize("loop", ["shard_map", "unchecked shard_map", "pmap"])
@@ -279,7 +220,7 @@ def test_the_first_diff_sends_a_quarter_of_a_plain_steps_bytes(loop: str):
         return sent.bytes_per_worker, names["loss_fn"](params, rows)
 
     plain_bytes, plain_loss = train(PLAIN_STEP)
-    new_bytes, new_loss = train(patched(PLAIN_STEP, of("diff")[0].text))
+    new_bytes, new_loss = train(patched(PLAIN_STEP, README.code("first-edit")))
     all_reduce = 2 * (workers - 1) / workers * 4 * size
     assert plain_bytes >= all_reduce
     assert 0.25 < new_bytes / all_reduce < 0.27
@@ -289,35 +230,34 @@ def test_the_first_diff_sends_a_quarter_of_a_plain_steps_bytes(loop: str):
 
 @pytest.mark.release
 def test_the_first_program_has_the_stated_results_with_the_exact_mean(tmp_path: Path):
-    block = of("python")[0]
-    exact = block.text.replace("bytegrad", "gradient_allreduce")
+    exact = README.code("program").replace("bytegrad", "gradient_allreduce")
     _, loss, sent, *_ = printed(exact, tmp_path, gpus=0).split()
-    assert loss == output_of(block).split()[1]
-    assert f"sends {sent} bytes" in README.read_text("utf-8")
+    assert loss == README.output("program").split()[1]
+    assert f"sends {sent} bytes" in README.text
 
 
 @pytest.mark.release
 def test_the_first_program_uses_the_gpus_without_its_two_settings(tmp_path: Path):
-    block = of("python")[0]
-    code = re.sub("jax.config.update.*", "", block.text) + "print(mesh.size)"
+    code = re.sub("jax.config.update.*", "", README.code("program"))
+    code += "print(mesh.size)"
     _, loss, *_, devices = printed(code, tmp_path, gpus=3).split()
-    assert (loss, devices) == (output_of(block).split()[1], "3")
+    assert (loss, devices) == (README.output("program").split()[1], "3")
 
 
 @pytest.mark.release
 def test_the_table_is_what_the_command_prints(tmp_path: Path):
     said = run(["bagua-jax", "run", "digits", "--no-figures"], tmp_path, "run digits")
-    (table,) = (x.text for x in of("text") if "messages" in x.text)
+    table = README.code("digits-table")
     row = r"^(\w+) +([\d.]+)% .*? [\d.]+ +([\d.]+ kB) +([\d.]+)"
     stated = [re.split("  +", line) for line in table.splitlines()[2:]]
     found = re.findall(row, said, re.M)
     assert stated == [[name, *sent] for name, _, *sent in found if name in table]
-    (least,) = re.findall(r"accuracy above (\d+) %", README.read_text("utf-8"))
+    (least,) = re.findall(r"accuracy above (\d+) %", README.text)
     assert min(float(accuracy) for _, accuracy, *_ in found) > int(least)
 
 
 def test_the_table_of_the_demo_has_all_its_rows_and_bold_marks_the_best():
-    rows = re.findall(r"^\| `(\w+)`[^|]*\|(.*)\|$", README.read_text("utf-8"), re.M)
+    rows = re.findall(r"^\| `(\w+)`[^|]*\|(.*)\|$", README.text, re.M)
     demo = config.load("demo")
     assert [name for name, _ in rows] == [entry.name for entry in demo.algorithms]
     for column in zip(*(cells.split("|") for _, cells in rows), strict=True):
@@ -326,10 +266,10 @@ def test_the_table_of_the_demo_has_all_its_rows_and_bold_marks_the_best():
 
 
 def test_shell_blocks_run_in_order(tmp_path: Path):
-    for block in of("yaml"):
+    for block in README.of("yaml"):
         (tmp_path / "pasted.yaml").write_text(block.text, encoding="utf-8")
         config.load(tmp_path / "pasted.yaml")
-    for block in of("bash", "console"):
+    for block in README.of("bash", "console"):
         for number, line in commands(block):
             run_or_check(line, tmp_path, f"README.md:{number}")
 
@@ -343,9 +283,22 @@ def test_indented_and_nested_code_fences_are_parsed():
     )
     assert fenced_blocks(text) == [
         Block("python", 3, "x = 1\n"),
-        Block("bash", 7, "ls\n"),
+        Block("bash", 7, "ls\n", output="```\n"),
         Block("text", 10, "```\n"),
     ]
+
+
+def test_blocks_have_names_and_outputs():
+    text = (
+        "<!-- name: sum -->\n```python\n1 + 1\n```\n\n```text\n2\n```\n"
+        "```yaml\n# a.yaml\n```\nWords.\n```text\n3\n```\n"
+    )
+    found = [(block.name, block.output) for block in fenced_blocks(text)]
+    assert found == [("sum", "2\n"), ("", ""), ("a.yaml", ""), ("", "")]
+    with pytest.raises(AssertionError, match="line 2: the block is never closed"):
+        fenced_blocks("a\n```python\nx = 1\n")
+    with pytest.raises(AssertionError, match="README.md has no block with the name"):
+        README.code("nothing")
 
 
 def test_commands_are_extracted_from_bash_and_console_blocks():

@@ -9,7 +9,7 @@ import jax
 import numpy as np
 import optax
 import pytest
-from test_readme import ROOT, fenced_blocks, patched
+from pages import ROOT, fenced_blocks, patched
 
 import bagua_jax
 from bagua_jax import algorithms, compressors, saving

@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 from packaging.version import Version
-from test_readme import patched
+from pages import patched
 from test_your_script import EDITS
 
 import bagua_jax

@@ -1,12 +1,12 @@
 """Contracts for the loops of other fields, on the registry and the manual's methods."""
 
 import re
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pages
 import pytest
 from table import ONE_EACH, Row
 
@@ -33,8 +33,8 @@ TAUGHT = {
 
 
 def taught_methods():
-    for page in sorted((Path(__file__).parents[2] / "docs").rglob("*.md")):
-        for code in re.findall(r"(?s)```python\n(.*?)```", page.read_text("utf-8")):
+    for page in pages.manual():
+        for code in (block.text for block in page.of("python")):
             for name in re.findall(r'(?s)\A""".*\n@algorithm.*?\ndef (\w+)', code):
                 exec(code, {"__name__": "manual"})
                 entry = algorithms.REGISTRY.pop(f"manual:{name}")

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 SLURM = Path(__file__).with_name("slurm.sh")
-PAGE = (Path(__file__).parents[2] / "docs/slurm.md").read_text("utf-8")
 JOB = (Path(__file__).parents[2] / "docs/recipes/job.sh").read_text("utf-8")
 PROGRAM = f'exec {shlex.quote(sys.executable)} -m bagua_jax.experiments "$@"'
 TIMEOUT = 600
@@ -69,11 +68,6 @@ class Login:
         (home / "my_experiment.yaml").write_text(CONFIG)
         (home / "job.sh").write_text(JOB)
         self.install(PROGRAM)
-
-    def block(self, words: str) -> str:
-        """Return the manual's block of code that has some words."""
-        (text,) = (x for x in re.findall(r"```\w+\n(.*?)```", PAGE, re.S) if words in x)
-        return text
 
     def install(self, text: str) -> None:
         """Make a shell script the command bagua-jax."""

@@ -5,6 +5,7 @@ import shlex
 import sys
 
 import pytest
+from pages import Page
 
 from bagua_jax.experiments._store import checkpoint
 
@@ -127,7 +128,8 @@ def test_a_users_text_reaches_slurm_as_text(login):
 
 @pytest.mark.release
 def test_the_manuals_own_loop_saves_and_continues(login):
-    program = login.block("signal.signal").replace("range(first, 100)", "paced(first)")
+    program = Page("docs/slurm.md").code("own-loop")
+    program = program.replace("range(first, 100)", "paced(first)")
     paced = "def paced(first):\n    print('begins at', first, flush=True)\n"
     paced += "    return range(first, first + 1 if first else 10**9)\n"
     (login.home / "train.py").write_text(paced + program)

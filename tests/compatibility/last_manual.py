@@ -29,6 +29,7 @@ import manual_names
 import record
 
 ROOT = record.HERE.parents[1]
+Page = runpy.run_path(str(ROOT / "tests/pages.py"))["Page"]
 ENVIRONMENT = {
     "JAX_PLATFORMS": "cpu",
     "JAX_NUM_CPU_DEVICES": "8",
@@ -48,18 +49,17 @@ def script(examples: list[doctest.Example]) -> str:
 
 def of_pages(checkout: Path) -> Iterator[tuple[str, str]]:
     """Yield the name and the source of each program of the pages."""
-    readme = (checkout / "README.md").read_text("utf-8")
-    blocks = re.findall(r"^```python\n(.*?)^```", readme, re.M | re.S)
-    for number, block in enumerate(blocks, 1):
-        yield f"README.{number}", block
+    for number, block in enumerate(Page(checkout / "README.md").of("python"), 1):
+        yield f"README.{number}", block.text
     for recipe in sorted(checkout.glob("docs/recipes/[a-z]*.py")):
         if recipe.stem != "two_processes":  # needs a launcher
             yield f"recipes.{recipe.stem}", recipe.read_text("utf-8")
-    for page in manual_names.pages(checkout):
-        if source := script(
-            doctest.DocTestParser().get_examples(page.read_text("utf-8"))
-        ):
-            yield f"pages.{page.stem}", source
+    for page in map(Page, manual_names.pages(checkout)):
+        if source := script(doctest.DocTestParser().get_examples(page.text)):
+            yield f"pages.{page.path.stem}", source
+        if page.path.name != "README.md":
+            for name in page.programs():
+                yield f"pages.{page.path.stem}.{name}", page.code(name)
 
 
 def of_docstrings() -> Iterator[tuple[str, str]]:

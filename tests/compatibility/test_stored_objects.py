@@ -14,6 +14,7 @@ import optax
 import pytest
 from compatibility import states
 from flax.training import train_state
+from pages import Page
 from releases import FORMATS
 
 from bagua_jax import algorithms, network, planning, saving
@@ -58,8 +59,7 @@ def test_pickled_results_have_all_their_numbers(file):
 @pytest.mark.parametrize("release", ["a28c45ab", "7a456a10"])
 def test_the_manual_opens_a_file_of_equinox(release, tmp_path):
     eqx = pytest.importorskip("equinox")
-    page = (FOLDER.parents[1] / "docs/upgrading.md").read_text("utf-8")
-    exec(page.split("```python")[1].split("```")[0], scope := {})
+    exec(Page("docs/upgrading.md").code("equinox-leaves"), scope := {})
     run = states.read(FOLDER / release / "states.msgpack.xz")["powersgd"]
     case = states.case_of("powersgd", run.options)
     like = jax.eval_shape(checks.training(states.WORKERS, case, states.start).init)

@@ -2,7 +2,6 @@
 
 import functools
 import re
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -11,6 +10,7 @@ import pytest
 from jax import lax
 from jax.sharding import AxisType, Mesh
 from jax.sharding import PartitionSpec as P
+from pages import Page
 
 import bagua_jax
 from bagua_jax import activations, compressors, wire
@@ -324,10 +324,8 @@ def test_wrong_axes_are_named_and_a_lost_saving_warns():
 
 @pytest.mark.release
 def test_the_recipes_print_what_their_page_shows(capsys):
-    page = (Path(__file__).parents[2] / "docs" / "activations.md").read_text("utf-8")
-    code, shown = (
-        re.findall(f"```{x}\n(.*?)```", page, re.S) for x in ("python", "text")
-    )
+    page = Page("docs/activations.md")
+    code, shown = ([block.text for block in page.of(x)] for x in ("python", "text"))
     exec("\n".join(code), {})
     number = r"\d+(?:\.\d+)?"
     found, shown = capsys.readouterr().out, "".join(shown)

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import table
 from newcomer import environment
+from pages import Page
 from two_processes import run_two
 
 from bagua_jax import Workers, diagnostics
@@ -188,8 +189,7 @@ def test_optima_and_predictions_leave_a_tpu_alone():
 
 @pytest.mark.release
 def test_the_notebook_tutorial_runs_on_a_tpu(tmp_path):
-    page = (ROOT / "docs/tutorials/notebook.md").read_text("utf-8")
-    cells = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+    cells = [block.text for block in Page("docs/tutorials/notebook.md").of("python")]
     code = f"""
 from IPython.core.interactiveshell import InteractiveShell
 for cell in {cells!r}:

@@ -17,6 +17,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import yaml
+from pages import Page
 
 from bagua_jax import elastic
 from bagua_jax.experiments import cli
@@ -420,8 +421,7 @@ def test_a_config_gives_the_same_metrics_whichever_process_dies(
 
 @pytest.mark.release
 def test_the_documented_example_trains_without_a_launcher(tmp_path):
-    page = (Path(__file__).parents[2] / "docs" / "elastic.md").read_text("utf-8")
-    (program,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    program = Page("docs/elastic.md").code("own-loop")
     program = re.sub(r"steps\([\d_]+\)", "steps(1_001)", program)
     ran = subprocess.run(
         [sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
+from pages import Page
 
 from bagua_jax import Workers, network, wire
 from bagua_jax.experiments._advice import (
@@ -36,8 +37,8 @@ def question(model, name="10gbit", shape=(4, 8), compute=0.2, **options):
 @pytest.mark.release
 def test_the_manual_shows_what_the_command_prints(lab, monkeypatch):
     monkeypatch.setenv("COLUMNS", "100")
-    page = (ROOT / "docs" / "choose.md").read_text("utf-8")
-    command, shown = re.findall(r"```\w+\n(.*?)```", page, re.S)[:2]
+    page = Page("docs/choose.md")
+    command, shown = page.code("what-if"), page.output("what-if")
     path = lab.root / "advice.json"
     status, out, err = lab.main(*command.split()[1:], "--json", str(path))
     assert (status, err) == (0, "")

@@ -1,21 +1,18 @@
 """The recipes of docs/own_task.md for data that have no reader in the package."""
 
-import re
-from pathlib import Path
-
 import numpy as np
 import pytest
+from pages import Page
 
 from bagua_jax.experiments import tasks
 
-PAGE = (Path(__file__).parents[2] / "docs/own_task.md").read_text("utf-8")
+PAGE = Page("docs/own_task.md")
 
 
 @pytest.fixture
 def accuracy(lab, monkeypatch):
     def train(name, arguments, **fields):
-        code = re.search(rf"# {name}\.py\n(.*?)```", PAGE, re.S)[1]
-        (lab.root / f"{name}.py").write_text(code)
+        (lab.root / f"{name}.py").write_text(PAGE.code(f"{name}.py"))
         monkeypatch.syspath_prepend(lab.root)
         fields |= {"task": f"{name}:task({arguments})", "optimizer": "adam(0.03)"}
         status, _, err = lab.run(where="simulate", **fields)

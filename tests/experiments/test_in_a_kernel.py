@@ -7,11 +7,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from pages import Page
 
 nbclient = pytest.importorskip("nbclient")
 nbformat = pytest.importorskip("nbformat")
 
-PAGE = (Path(__file__).parents[2] / "docs/tutorials/notebook.md").read_text("utf-8")
+PAGE = Page("docs/tutorials/notebook.md")
 SETTINGS = """
 import logging, os, signal, warnings
 print([
@@ -65,8 +66,8 @@ def execute(cells: dict[str, str], folder: Path) -> dict[str, list]:
 
 @pytest.mark.release
 def test_the_tutorial_with_its_edit(tmp_path):
-    blocks = re.findall(r"```python\n(.*?)```", PAGE, re.S)
-    model, method, theory, sweep, plot, predict, lines, formula = blocks
+    names = "model method theory sweep plot predict lines formula".split()
+    model, method, theory, sweep, plot, predict, lines, formula = map(PAGE.code, names)
     cells = {
         "model": model,
         "method": method,
@@ -98,7 +99,7 @@ def test_the_tutorial_with_its_edit(tmp_path):
     assert after[9:] == before[9:] and min(after[:9]) > max(before[:9])
     for name in "theory", "predict":
         printed = (x.text for x in outputs[name] if x.name == "stdout")
-        assert f"```text\n{''.join(printed)}```" in PAGE
+        assert "".join(printed) == PAGE.output(name)
     assert "ours is an estimate" in text["lines"] and "no theory" not in text["lines"]
     assert text["formula"].count("theory") == text["formula"].count("gamma") == 1
     assert re.match(r"ours has no theory: the method changed .* 51$", text["stale"])
@@ -108,7 +109,7 @@ def test_the_tutorial_with_its_edit(tmp_path):
     assert edited == pytest.approx(measured, 0.02)
     assert "near the optimum" in text["theory"]
     assert float(text["bytes"]) == 300 * (2 * 3 / 4) * 4 * 8
-    for bits in re.findall(r"[\d.]+ kbit", PAGE):
+    for bits in re.findall(r"[\d.]+ kbit", PAGE.text):
         assert bits in text["plot"]
     assert "ours" in (tmp_path / "bits.tex").read_text("utf-8")
     assert any("image/png" in x.get("data", {}) for x in outputs["plot"])

@@ -6,6 +6,7 @@ import warnings
 from pathlib import Path
 
 import pytest
+from pages import Page
 
 from bagua_jax import aggregators, algorithms
 from bagua_jax.experiments import _config as config
@@ -118,9 +119,7 @@ def test_an_outer_optimizer_without_a_name_is_not_taken_for_plain_sgd():
 
 
 def test_the_manuals_decreasing_rate_is_a_over_t_plus_b(tmp_path, monkeypatch):
-    page = (Path(__file__).parents[2] / "docs/configs.md").read_text("utf-8")
-    blocks = re.findall(r"```\w+\n(.*?)```", page, re.S)
-    code, text = (block for block in blocks if "inverse" in block)
+    code, text = map(Page("docs/configs.md").code, ["rates.py", "decreasing-rate"])
     (tmp_path / "rates.py").write_text(code)
     monkeypatch.syspath_prepend(tmp_path)
     try:

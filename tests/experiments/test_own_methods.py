@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from pages import Page
 
 from bagua_jax import compressors, testing
 from bagua_jax.experiments import load
@@ -354,17 +355,13 @@ def test_epochs_name_the_cost_of_second_gradients(lab, plain):
 
 @pytest.mark.release
 def test_the_page_shows_the_table_of_its_method(lab, plain, monkeypatch):
-    page = (Path(__file__).parents[2] / "docs/federated.md").read_text("utf-8")
-    (lab.root / "fednova.py").write_text(
-        re.search(r'("""fednova.py.*?)```', page, re.S)[1]
-    )
+    page = Page("docs/federated.md")
+    (lab.root / "fednova.py").write_text(page.code("fednova.py"))
     monkeypatch.syspath_prepend(lab.root)
     monkeypatch.chdir(lab.root)
-    status, out, _ = lab.main(
-        *re.search(r"bagua-jax (run .* nova .*)", page)[1].split()
-    )
+    status, out, _ = lab.main(*page.code("run-fednova").split()[1:])
     del sys.modules["fednova"]
-    row = re.search(r"^fednova  .*", page, re.M)[0]
+    row = re.search(r"^fednova  .*", page.text, re.M)[0]
     assert status == 0 and " ".join(row.split()) in " ".join(out.split())
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import jax
 import numpy as np
 import pytest
+from pages import Page
 from scipy.special import expit
 
 from bagua_jax import compressors, primitives
@@ -18,7 +19,7 @@ from bagua_jax.experiments.configs import _locodl
 from bagua_jax.experiments.tasks.data import shard
 from bagua_jax.experiments.tasks.images import read_images
 
-PAGE = (Path(__file__).parents[2] / "docs/tutorials/paper.md").read_text("utf-8")
+PAGE = Page("docs/tutorials/paper.md")
 SHIPPED = config.shipped()["paper"]
 N, D, K, L2 = 16, 64, 4, 0.005
 BITS = {  # per step: float64 values, with a seed of 64 bits or an index of 8 for each
@@ -96,13 +97,9 @@ def gaps_in_numpy(label, rate, seed, steps, ties):
     return gaps
 
 
-def blocks(language):
-    return re.findall(rf"^```{language}\n(.*?)^```", PAGE, re.M | re.S)
-
-
 def test_the_tutorial_has_the_equations_of_the_shipped_method():
     page = {"__name__": "page"}
-    exec(*blocks("python"), page)
+    exec(PAGE.code("locodl.py"), page)
     del REGISTRY["page:locodl"]
     codec = compressors.randk(0.5)
     fixed = codec._replace(compress=lambda _, *x: codec.compress(jax.random.key(0), *x))
@@ -127,7 +124,7 @@ def test_the_tutorial_has_the_equations_of_the_shipped_method():
 
 def test_the_tutorial_shows_the_shipped_config():
     shipped = SHIPPED.read_text("utf-8").split("\n", 4)[4]
-    assert blocks("yaml")[0] == shipped.replace(
+    assert PAGE.code("config") == shipped.replace(
         "bagua_jax.experiments.configs._locodl:entry", "locodl:locodl"
     )
 
@@ -135,9 +132,9 @@ def test_the_tutorial_shows_the_shipped_config():
 def test_one_changed_line_names_a_file(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("a9a").write_text("-1 3:1 11:1 \n+1 5:1 123:1 \n")
-    text = re.sub("(?m)^task: .*\n", blocks("yaml")[1], blocks("yaml")[0])
+    text = re.sub("(?m)^task: .*\n", PAGE.code("own-file"), PAGE.code("config"))
     Path("mine.yaml").write_text(text)
-    Path("locodl.py").write_text(blocks("python")[0])
+    Path("locodl.py").write_text(PAGE.code("locodl.py"))
     assert (
         "a9a (2 rows, 123 features" in tasks.load(config.load("mine.yaml").task).title
     )
@@ -146,7 +143,7 @@ def test_one_changed_line_names_a_file(tmp_path, monkeypatch):
 @pytest.mark.release
 def test_the_tutorials_curves_and_bits_are_those_of_numpy(lab, monkeypatch):
     monkeypatch.chdir(lab.root)
-    lines = "".join(blocks("bash")).replace("\\\n", "").splitlines()
+    lines = PAGE.code("commands").replace("\\\n", "").splitlines()
     sweep, compare = (shlex.split(line)[1:] for line in lines)
     grid = ["seed=0,1", "optimizer.learning_rate=0.5,1"]
     grid += ["algorithms.EF21.optimizer.learning_rate=2,4"]

@@ -8,25 +8,22 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from pages import Page
 
 from bagua_jax.experiments import load
 
-PAGE = (Path(__file__).parents[2] / "docs/tutorials/sites.md").read_text("utf-8")
+PAGE = Page("docs/tutorials/sites.md")
 MEAN = r"([\d.]+) (?:±|\$\\pm\$) [\d.]+"
-
-
-def blocks(language):
-    return re.findall(rf"^```{language}\n(.*?)^```", PAGE, re.M | re.S)
 
 
 @pytest.mark.release_except("FedAvg")
 @pytest.mark.parametrize("labels", ["FedAvg", "FedAvg,FedProx,SCAFFOLD"])
 def test_the_tutorial_gives_its_numbers(lab, monkeypatch, capsys, labels):
     monkeypatch.chdir(lab.root)
-    make_csv, by_site = blocks("python")
-    exec(make_csv, {})
-    Path("sites.yaml").write_text(*blocks("yaml"))
-    sweep, compare = (shlex.split(line)[1:] for line in blocks("bash")[0].splitlines())
+    exec(PAGE.code("make_csv.py"), {})
+    Path("sites.yaml").write_text(PAGE.code("sites.yaml"))
+    commands = PAGE.code("commands").splitlines()
+    sweep, compare = (shlex.split(line)[1:] for line in commands)
     status, out, err = lab.main(*sweep, "--algorithms", labels)
     assert (status, err) == (0, "") and "balanced" in out
     compare[1] = "runs/sites"  # the config may have further methods
@@ -35,7 +32,7 @@ def test_the_tutorial_gives_its_numbers(lab, monkeypatch, capsys, labels):
     assert "worst client's accuracy" in latex
     for label in labels.split(","):
         (written,) = re.findall(rf"^{label}.*", latex, re.M)
-        (shown,) = re.findall(rf"^\| {label} .*", PAGE, re.M)
+        (shown,) = re.findall(rf"^\| {label} .*", PAGE.text, re.M)
         found, said = (np.float64(re.findall(MEAN, x)[:2]) for x in (written, shown))
         np.testing.assert_allclose(found, said, rtol=0.01)
 
@@ -48,8 +45,9 @@ def test_the_tutorial_gives_its_numbers(lab, monkeypatch, capsys, labels):
     error = np.std(worst, ddof=1) / np.sqrt(3)
     assert float(row[f"standard error of {column}"]) == pytest.approx(error)
 
-    exec(by_site, {})
-    found, said = map(ast.literal_eval, (capsys.readouterr().out, *blocks("text")))
+    exec(PAGE.code("by-site"), {})
+    found = ast.literal_eval(capsys.readouterr().out)
+    said = ast.literal_eval(PAGE.output("by-site"))
     assert found == pytest.approx(said, abs=0.02)
 
     status, _, err = lab.main(*compare, "--panel", "algorithm")

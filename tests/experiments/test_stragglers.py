@@ -1,7 +1,6 @@
 """Runs with a simulated clock equal an event loop, or are refused with a reason."""
 
 import math
-import re
 import sys
 from pathlib import Path
 from unittest import mock
@@ -11,6 +10,7 @@ import numpy as np
 import pytest
 import yaml
 from event_loop import SLOW, adamw, mixes, moves, one_epoch, sgd
+from pages import Page
 
 from bagua_jax import experiments, network, virtual
 from bagua_jax.algorithms import REGISTRY
@@ -369,11 +369,12 @@ def test_reports_show_simulated_time_and_average_seeds_at_equal_times(train, lab
     assert status == 2 and "have a simulated clock" in err
 
 
-PAGE = (Path(__file__).parents[2] / "docs/asynchrony.md").read_text("utf-8")
+PAGE = Page("docs/asynchrony.md")
 
 
 def test_the_page_opens_with_the_shipped_config():
-    first, federated = map(yaml.safe_load, re.findall("(?s)```yaml\n(.*?)```", PAGE))
+    first = yaml.safe_load(PAGE.code("stragglers"))
+    federated = yaml.safe_load(PAGE.code("fedbuff"))
     shipped = config.load("stragglers")
     assert config.parse_experiment(first | {"sweep": shipped.sweep}) == shipped
     assert config.parse_experiment(federated).taking == 20
@@ -382,7 +383,7 @@ def test_the_page_opens_with_the_shipped_config():
 @pytest.mark.release_except("adaptive")
 @pytest.mark.parametrize("name", ["adaptive", "nobody_slow", "all_dropped"])
 def test_a_recipe_of_the_page_equals_the_event_loop(train, lab, monkeypatch, name):
-    source = "".join(re.findall("(?s)```python\n(# .*?)```", PAGE))
+    source = PAGE.code("adaptive.py") + PAGE.code("partial_work.py")
     (lab.root / "late_methods.py").write_text(source, "utf-8")
     monkeypatch.syspath_prepend(lab.root)
     prox = "prox(local_steps=3, learning_rate=0.1, mu=0.5"

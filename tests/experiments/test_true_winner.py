@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from matplotlib.figure import Figure
+from pages import Page
 
 from bagua_jax import experiments
 from bagua_jax.experiments._config import ConfigError
@@ -275,8 +276,10 @@ def test_the_frame_has_the_used_rate_and_the_costs_so_far(lab):
 
 @pytest.mark.release
 def test_the_python_examples_of_the_manual_run(lab, monkeypatch):
-    text = (Path(__file__).parents[2] / "docs/sweeps.md").read_text("utf-8")
-    config, task, *examples = re.findall(r"```(?:yaml|python)\n(.*?)```", text, re.S)
+    page = Page("docs/sweeps.md")
+    config, task, examples = map(
+        page.code, ["ratio.yaml", "held_out.py", "from-python"]
+    )
     monkeypatch.chdir(lab.root)
     monkeypatch.syspath_prepend(lab.root)
     Path("held_out.py").write_text(task)
@@ -287,5 +290,5 @@ def test_the_python_examples_of_the_manual_run(lab, monkeypatch):
     _, out, _ = lab.main("compare", "runs", "--panel", "ratio", "--metric", "accuracy")
     assert "val_accuracy chooses" in out
     names = {}
-    exec("".join(examples), names)
+    exec(examples, names)
     assert len(names["result"].table) == 5 and Path("restyled.png").exists()

@@ -7,6 +7,7 @@ status 1 if a stop fails. ``make test-windows`` runs it in Wine.
 
 import os
 import re
+import runpy
 import subprocess
 import sys
 import tempfile
@@ -16,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+Page = runpy.run_path(str(ROOT / "tests/pages.py"))["Page"]
 TINY = "quadratic --steps 4 --workers 2 --algorithms gradient_allreduce"
 NOTEBOOK = """
 from pathlib import Path
@@ -54,8 +56,7 @@ def command(line: str, *words: str, status: int = 0) -> str:
 
 def examples(page: str) -> list[tuple[str, str]]:
     """Return the Python blocks of a page, each with the output that it shows."""
-    text = (ROOT / page).read_text("utf-8")
-    return re.findall(r"(?s)```python\n(.*?)```(?:\s*```text\n(.*?)```)?", text)
+    return [(block.text, block.output) for block in Page(page).of("python")]
 
 
 def the_programs_of_the_readme():

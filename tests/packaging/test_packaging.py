@@ -22,6 +22,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from pages import Page
 
 import bagua_jax
 from bagua_jax._internal.system import extras
@@ -246,12 +247,10 @@ def test_the_core_alone_runs_the_first_example(wheel: Path, tmp_path: Path):
     absent = {m for modules in extras.EXTRAS.values() for m in modules}
     absent -= {"scipy", "chex"}  # jax 0.10 and optax 0.2.6 require them
     run(python, "-c", IN_THE_CORE, *absent, cwd=tmp_path)
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    blocks = r"```python\n(.*?)```\s*```text\n(.*?)```"
-    code, printed = re.findall(blocks, readme, re.DOTALL)[0]
-    (tmp_path / "first.py").write_text(code)
+    readme = Page("README.md")
+    (tmp_path / "first.py").write_text(readme.code("program"))
     said = run(python, "-W", "error", "first.py", cwd=tmp_path)
-    assert said == printed
+    assert said == readme.output("program")
     command = python.with_name("bagua-jax")
     version = run(command, "--version", cwd=tmp_path)
     assert version == f"bagua-jax {bagua_jax.__version__}\n"

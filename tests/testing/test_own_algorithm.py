@@ -5,11 +5,11 @@ import re
 import shlex
 import subprocess
 import sys
-from pathlib import Path
 
 import jax
 import numpy as np
 import pytest
+from pages import Page
 from sklearn.datasets import dump_svmlight_file
 
 from bagua_jax import testing
@@ -18,22 +18,17 @@ from bagua_jax.experiments import cli, frame, load, tasks
 from bagua_jax.experiments._store import checkpoint
 from bagua_jax.experiments.tasks.data import shard
 
-PAGE = (Path(__file__).parents[2] / "docs" / "own_algorithm.md").read_text()
-BLOCKS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
-FILES = {x[3:].partition(":")[0]: x for x in BLOCKS if x.startswith('"""')}
-TEST = "\n\n".join(x for x in BLOCKS if x not in FILES.values())
-COMMANDS = [
-    line
-    for block in re.findall(r"```bash\n(.*?)```", PAGE, re.DOTALL)
-    for line in block.splitlines()
-]
+PAGE = Page("docs/own_algorithm.md")
+FILES = {name: text for name, text in PAGE.files().items() if name.endswith(".py")}
+TEST = "\n\n".join(x.text for x in PAGE.of("python") if x.name not in FILES)
+COMMANDS = [line for block in PAGE.of("bash") for line in block.text.splitlines()]
 
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch, devices):
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
-    (tmp_path / "mine.yaml").write_text(re.findall("(?s)```yaml\n(.*?)```", PAGE)[0])
+    (tmp_path / "mine.yaml").write_text(PAGE.code("mine.yaml"))
     (tmp_path / "own_parts.py").write_text(
         "from bagua_jax import compressors, topologies\n"
         "def coarse(share: float = 0.5):\n    return compressors.topk(share)\n"

@@ -47,6 +47,7 @@ from bagua_jax._internal.worker_weights import is_one
 from bagua_jax._storage import Storage
 from bagua_jax.aggregators import Aggregator, Rows
 from bagua_jax.compressors import Compressor, compatibility, identity
+from bagua_jax.compressors._by_leaf import ByLeaf, Shapes
 from bagua_jax.compressors._decoders import is_cast
 from bagua_jax.compressors._sparse import Scatter, residual
 from bagua_jax.compressors.compatibility import Plan, is_stateful
@@ -230,32 +231,47 @@ class _Exchange:
         errors = storage.errors(tree, self.error_feedback)
         codec = ()
         if errors.owner is not None and (n := self._number_of_owners):
-            parts = self._init_buckets(tree, lambda x: x[: -(-x.size // n)])
+            parts = self._init_buckets(tree, lambda _, x: x[: -(-x.size // n)])
             errors = errors._replace(owner=OwnParts(parts))
         if self.is_stateful:
-            codec = self._init_buckets(tree, self.compressor.init)
+            codec = self._init_buckets(tree, lambda own, x: own.compressor.init(x))
         return primitives.worker_local(
             (self.memory.store(errors), codec), self.axis_name
         )
 
+    def _shapes(self, layout: buckets.Layout) -> list[Shapes]:
+        """Return the shapes of each bucket's leaves, if the compressor uses them."""
+        if not isinstance(self.compressor.compress, ByLeaf):
+            return [()] * len(layout.buckets)
+        return [tuple(layout.leaves[i].shape for i in b) for b in layout.buckets]
+
+    def _for_leaves(self, shapes: Shapes) -> "_Exchange":
+        """Return the exchange of one bucket."""
+        compress = self.compressor.compress
+        if not isinstance(compress, ByLeaf):
+            return self
+        return dataclasses.replace(self, compressor=compress.for_leaves(shapes))
+
     def _init_buckets(self, tree, init):
-        """Call ``init`` on a zero vector for each bucket.
+        """Call ``init`` with the exchange and a zero vector of each bucket.
 
         Each result is typed as varying over the same mesh axes as the bucket's leaves.
         """
         layout = buckets.plan(tree, self.bucket_bytes, self.axis_name)
         leaves, states = jax.tree.leaves(tree), []
-        for size, (first, *_) in zip(layout.sizes, layout.buckets, strict=True):
+        rows = zip(layout.sizes, layout.buckets, self._shapes(layout), strict=True)
+        for size, (first, *_), shapes in rows:
             vector = jnp.zeros((size,), precision.wide_dtype(leaves[first]))
             axes = tuple(sorted(primitives.varying_axes(leaves[first])))
-            states.append(primitives.worker_local(init(vector), axes))
+            state = init(self._for_leaves(shapes), vector)
+            states.append(primitives.worker_local(state, axes))
         return tuple(states)
 
     def _each_bucket(self, act, layout, tree, old, codec, key, **options):
         """Apply ``act`` to each bucket with its recalled errors, codec state and key.
 
-        Returns the output of ``act`` for each bucket, the errors after it, and the
-        codec states.
+        Its first argument is the bucket's exchange. Returns the output of ``act`` for
+        each bucket, the errors after it, and the codec states.
         """
         codecs = codec if self.is_stateful else ((),) * len(layout.buckets)
         if len(codecs) != len(layout.buckets):
@@ -268,11 +284,12 @@ class _Exchange:
         in_parts = isinstance(old.owner, OwnParts)
         parts = old.owner.buckets if in_parts else (None,) * len(codecs)
 
-        def on_bucket(x, worker, owner, part, codec, key):
-            return act(x, worker, part if in_parts else owner, codec, key)
+        def on_bucket(x, worker, owner, part, codec, shapes, key):
+            own = self._for_leaves(shapes)
+            return act(own, x, worker, part if in_parts else owner, codec, key)
 
         trees = tree, old.worker, None if in_parts else old.owner
-        extras = [*zip(parts, codecs, strict=True)]
+        extras = [*zip(parts, codecs, self._shapes(layout), strict=True)]
         results = _owned.collect(
             layout,
             on_bucket,
@@ -323,7 +340,7 @@ class _Exchange:
         if self._casts_first(tree, old):
             mean, unsent = self._average_casts(weight, layout, tree, old, key, is_bulky)
         else:
-            average = functools.partial(self._average_bucket, weight)
+            average = functools.partial(_Exchange._average_bucket, weight=weight)
             means, unsent, codec = self._each_bucket(
                 average, layout, tree, old, codec, key, is_bulky=is_bulky
             )
@@ -346,7 +363,7 @@ class _Exchange:
         ]
         bits = layout.structure.unflatten(payload for payload, _, _ in sent)
 
-        def average(bits, worker, owner, codec, key):
+        def average(_, bits, worker, owner, codec, key):
             if owner is not None and self._number_of_owners:
                 self.memory.require_owners(self.caller, self.axis_name)
             where = {"plan": self.plan, "axis_name": self.axis_name, "weight": weight}
@@ -365,7 +382,7 @@ class _Exchange:
         read = functools.partial(_casts.read, self.compressor)
         return jax.tree.map(read, layout.unpack(means), tree), unsent
 
-    def _average_bucket(self, weight, x, worker, owner, codec, key):
+    def _average_bucket(self, x, worker, owner, codec, key, *, weight):
         where = {"axis_name": self.axis_name, "key": key, "weight": weight}
         if self.plan in ("scatter_reduce", "ring"):
             self.check_length(primitives.part_length(x, self.axis_name))
@@ -420,13 +437,13 @@ class _Exchange:
                 "messages: use plan='all_gather'."
             )
 
-        def compress(x, error, owner, codec, key):
+        def compress(own, x, error, owner, codec, key):
             if x.size == 0:
                 return (), error, owner, codec
             self.check_length(x.size)
             # Derive the same key as in a compiled step.
             own_key = jax.random.fold_in(key, worker)
-            payload, error, codec = self._compress(x, error, codec, own_key)
+            payload, error, codec = own._compress(x, error, codec, own_key)
             return payload, error, owner, codec
 
         layout = buckets.plan(tree, self.bucket_bytes)

@@ -13,7 +13,6 @@ import subprocess
 import sys
 import tempfile
 import time
-import warnings
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -245,7 +244,6 @@ def _work(address: str, index: int, plan: dict[str, Any], out: Path) -> None:
     jax.config.update("jax_cpu_enable_async_dispatch", False)
     jax.config.update("jax_cpu_collectives_implementation", "gloo")
     processes.initialize(coordinator_address=address, num_processes=2, process_id=index)
-    warnings.filterwarnings("ignore", ".*as one matrix")
     devices = [jax.local_devices(process)[0] for process in range(2)]
     mesh = Mesh(np.array(devices), ("data",))
     rows = []

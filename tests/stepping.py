@@ -105,8 +105,9 @@ class Problem:
         for at, shape, basis in zip(self.leaves, self.shapes, bases, strict=True):
             if basis is not None and basis.size > 1:
                 layers = np.asarray(basis).reshape(-1, *basis.shape[-2:])
+                columns = len(layers[0]) if algorithm == "powersgd" else shape[-1]
                 for layer, q in zip(np.split(at, len(layers)), layers, strict=True):
-                    found.append((layer, (len(layer) // shape[-1], shape[-1]), q))
+                    found.append((layer, (len(layer) // columns, columns), q))
         return found
 
 

@@ -1,8 +1,7 @@
 """Find the leaves of a state that hold no information, and that our files leave out.
 
 They are empty arrays, and zeros that only fill a place in a tree, because Orbax refuses
-empty arrays. A state with such zeros has a method ``_emptied``, which replaces each of
-them by the shape of an empty array.
+empty arrays. Only the ``basis`` of ``powersgd`` has such zeros.
 """
 
 from typing import Any
@@ -10,15 +9,22 @@ from typing import Any
 import jax
 import numpy as np
 
+from bagua_jax._internal.old_versions import factors
+
 
 def emptied(tree: Any, width: int = 2) -> Any:
     """Give the placeholders in a tree of arrays or shapes their empty shapes.
 
     These are [0, ``width``], unless the other leaves of a state show another width.
     """
-    is_state = lambda x: hasattr(type(x), "_emptied")  # noqa: E731
+
+    def is_state(x: Any) -> bool:
+        return type(x).__name__ == "PowerSGDState" and hasattr(x, "basis")
+
     return jax.tree.map(
-        lambda x: x._emptied(width) if is_state(x) else x, tree, is_leaf=is_state
+        lambda x: factors.as_released(x, width) if is_state(x) else x,
+        tree,
+        is_leaf=is_state,
     )
 
 

@@ -19,16 +19,13 @@ _LEAST_ELEMENTS = 2**10  # that are sent in vain
 
 def warn_of_outputs_first(
     caller: str, params: Any, sent: Callable[[Shape], int]
-) -> bool:
+) -> None:
     """Warn if a method would send much less for transposed kernels.
 
     Args:
         caller: the method.
         params: the leaves that it compresses.
         sent: counts the elements that it sends for a leaf of a shape.
-
-    Returns:
-        Whether it has warned.
     """
     named = jax.tree.leaves_with_path(params)
     ndims = jax.tree.leaves(stacking.dimensions(params))  # without scanned layers
@@ -43,7 +40,7 @@ def warn_of_outputs_first(
             losses.append((sent(shape) - sent(shape[::-1]), name, shape))
     lost = sum(elements for elements, _, _ in losses)
     if lost < _LEAST_ELEMENTS or total < _LEAST_RATIO * (total - lost):
-        return False
+        return
     _, name, shape = max(losses)
     warning.warn(
         f"{caller}: '{name}' of shape {shape} is poorly compressed, because its last "
@@ -51,6 +48,5 @@ def warn_of_outputs_first(
         f"first. Transposed, {total - lost:,} numbers would be sent instead of "
         f"{total:,}. Give {caller} jax.tree.map(jnp.transpose, tree) of parameters and "
         "gradients, and transpose its updates back: "
-        "help(bagua_jax.algorithms.powersgd) shows a wrapper."
+        "help(bagua_jax.algorithms.dion) shows a wrapper."
     )
-    return True

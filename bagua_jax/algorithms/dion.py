@@ -131,6 +131,18 @@ def dion(
         >>> moved = jax.vmap(step, axis_name="workers")(jnp.stack([low, 3 * low]))
         >>> moved[:, 0, 0].round(4).tolist()  # a matrix of norm 1, times the rate
         [-0.0625, -0.0625]
+
+        Kernels of Equinox and PyTorch have their outputs first, so transpose them. This
+        also serves ``orth_dion`` and ``demo``:
+
+        >>> def transposed(tx):
+        ...     flip = lambda tree: jax.tree.map(jnp.transpose, tree)
+        ...     def update(grads, state, params=None):
+        ...         updates, state = tx.update(flip(grads), state, flip(params))
+        ...         return flip(updates), state
+        ...     return optax.GradientTransformation(lambda p: tx.init(flip(p)), update)
+        >>> transposed(tx).init(jnp.zeros((64, 32, 3, 3))).basis.shape
+        (3, 3, 32, 4)
     """
     caller = "dion"
     why = "It is a fraction of the full rank."

@@ -1,6 +1,7 @@
 """PowerSGD: gradients of matrices averaged through their low-rank factors."""
 
-import math
+import dataclasses
+import itertools
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
@@ -8,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, primitives, resizing
+from bagua_jax import branches, primitives, resizing, stacking
 from bagua_jax._internal import checks, warning
 from bagua_jax._internal.workarounds.decompositions import qr
 from bagua_jax._internal.workarounds.fusion import delay_until, materialize
@@ -18,7 +19,6 @@ from bagua_jax._internal.workarounds.products import (
     transposed_matmul,
 )
 from bagua_jax.algorithms import gradients, precision
-from bagua_jax.algorithms._kernel_layouts import warn_of_outputs_first
 from bagua_jax.averaging import mean_together
 from bagua_jax.compressors import numerics
 from bagua_jax.entries import Facts, Sampling, algorithm
@@ -53,18 +53,6 @@ class PowerSGDState(NamedTuple):
         error = resizing.mean_or_zeros(self.error, workers)
         return PowerSGDState(count, basis, error, optax.tree.zeros_like(like.stamp))
 
-    def _emptied(self, width: int) -> "PowerSGDState":
-        """Give placeholders the shape [0, rank], by which stored runs are known."""
-        shapes = {q.shape[-2:] for q in jax.tree.leaves(self.basis)} - {_NO_BASIS}
-        rank = shapes.pop()[-1] if shapes else width
-
-        def empty(q):
-            if q.shape[-2:] != _NO_BASIS:
-                return q
-            return jax.ShapeDtypeStruct((*q.shape[:-2], 0, rank), q.dtype)
-
-        return self._replace(basis=jax.tree.map(empty, self.basis))
-
 
 @algorithm("gradient", by_leaf=True, sampling=Sampling())
 def powersgd(
@@ -88,11 +76,11 @@ def powersgd(
 
     g^i is the gradient of worker i, n is the number of workers, and u is the returned
     update. e^i is the worker's approximation error, and P and Q are factors of r
-    columns. A leaf of two or more dimensions is a matrix of c = (last dimension)
-    columns and m = (all others) rows, as a kernel's outputs are last in flax. It is
-    compressed if (m + c) r times ``min_compression`` is below m c. All other leaves are
-    averaged exactly. Scanned layers [L, m, c] would share r directions:
-    :func:`bagua_jax.stacked` gives each layer its own factors.
+    columns. A leaf of two or more dimensions is cut between two axes into its squarest
+    matrix, of m rows and c columns. It is compressed if (m + c) r times
+    ``min_compression`` is below m c. All other leaves are averaged exactly. Scanned
+    layers [L, m, c] would share r directions: :func:`bagua_jax.stacked` gives each
+    layer its own factors.
 
     Args:
         rank: r, at least 1; static.
@@ -104,9 +92,8 @@ def powersgd(
             workers.
 
     Warns:
-        UserWarning: once for each transform, in ``init``, if no leaf is compressed, if
-            kernels seem to have their outputs first, or if a leaf of three dimensions
-            is compressed as one matrix.
+        UserWarning: once for each transform, in ``init``, if no leaf is compressed, or
+            if scanned layers share their factors.
 
     Communication:
         Two all-reduces of float32. The first sends all P and all uncompressed leaves,
@@ -128,11 +115,11 @@ def powersgd(
         error.
 
     Differences from the paper:
-        Rows and columns are as above; the paper's kernels have outputs first. QR
-        replaces Gram-Schmidt, and matrices of equal shape are orthogonalized together.
-        The columns of Q are normalized between steps. That changes no result, but
-        prevents underflow with small gradients. Momentum is left to the optimizer after
-        it.
+        The paper cuts a kernel after its outputs, which come first. For most kernels
+        that is the squarest matrix, which also suits other orders of the axes. QR
+        replaces Gram-Schmidt. The columns of Q are normalized between steps. That
+        changes no result, but prevents underflow with small gradients. Momentum is left
+        to the optimizer after it.
 
     References:
         Vogels et al., `PowerSGD: Practical Low-Rank Gradient Compression for
@@ -145,39 +132,8 @@ def powersgd(
         >>> mean = jax.vmap(step, axis_name="workers")(jnp.stack([low, 3 * low]))
         >>> bool(jnp.allclose(mean[0], 2 * low, atol=1e-5))
         True
-
-        Kernels of Equinox and PyTorch have their outputs first, so transpose them. This
-        also serves ``dion``, ``orth_dion`` and ``demo``:
-
-        >>> def transposed(tx):
-        ...     flip = lambda tree: jax.tree.map(jnp.transpose, tree)
-        ...     def update(grads, state, params=None):
-        ...         updates, state = tx.update(flip(grads), state, flip(params))
-        ...         return flip(updates), state
-        ...     return optax.GradientTransformation(lambda p: tx.init(flip(p)), update)
-        >>> transposed(tx).init(jnp.zeros((64, 32, 3, 3))).basis.shape
-        (64, 1)
-
-        flax stores the kernels of queries, keys and values as [inputs, heads, width].
-        Their factors are smaller for the matrix [inputs, heads * width]:
-
-        >>> def heads_merged(tx):
-        ...     def matrix(path, x):
-        ...         names = jax.tree_util.keystr(path, simple=True, separator=" ")
-        ...         has_heads = {"query", "key", "value"} & {*names.split()}
-        ...         return x.reshape(len(x), -1) if has_heads and x.ndim == 3 else x
-        ...     merge = lambda tree: jax.tree.map_with_path(matrix, tree)
-        ...     def update(grads, state, params=None):
-        ...         means, state = tx.update(merge(grads), state)
-        ...         split = lambda mean, grad: mean.reshape(grad.shape)
-        ...         return jax.tree.map(split, means, grads), state
-        ...     return optax.GradientTransformation(lambda p: tx.init(merge(p)), update)
-        >>> merged = heads_merged(tx)
-        >>> step = lambda g: merged.update(g, merged.init(g))
-        >>> grads = {"query": jnp.ones((2, 32, 4, 8))}
-        >>> mean, state = jax.vmap(step, axis_name="workers")(grads)
-        >>> mean["query"].shape[1:], state.error["query"].shape[1:]
-        ((32, 4, 8), (32, 32))
+        >>> tx.init(jnp.zeros((32, 4, 8))).basis.shape  # attention: 32 x (4 * 8)
+        (32, 1)
     """
     caller = "powersgd"
     checks.require_at_least(caller, "rank", rank, 1, "1, 2 and 4 are common.")
@@ -186,64 +142,31 @@ def powersgd(
     checks.require_within(caller, "min_compression", min_compression, 1)
 
     def is_compressed(leaf) -> bool:
-        rows, columns = _matrix_shape(leaf)
+        rows, columns = numerics.squarest(jnp.shape(leaf))
         return (rows + columns) * rank * min_compression < rows * columns
 
-    def sent(shape) -> int:
-        leaf = jax.ShapeDtypeStruct(shape, jnp.float32)
-        return rank * sum(_matrix_shape(leaf)) if is_compressed(leaf) else leaf.size
+    def first_basis(index, leaf):
+        dtype = precision.wide_dtype(leaf)
+        if not is_compressed(leaf):
+            return primitives.vary_like(jnp.zeros(_NO_BASIS, dtype), leaf)
+        _, columns = numerics.squarest(leaf.shape)
+        key = jax.random.fold_in(jax.random.key(seed), index)
+        return primitives.vary_like(
+            jax.random.normal(key, (columns, rank), dtype), leaf
+        )
 
-    warned: list[str] = []
-    # Shared between calls, because stacked(...) calls init twice.
-    compressed_paths: list[Any] = []
-
-    def warn_about_shapes(params):
-        leaves = jax.tree_util.tree_leaves_with_path(params)
-        compressed_paths.extend(path for path, leaf in leaves if is_compressed(leaf))
-        if not warned and warn_of_outputs_first(caller, params, sent):
-            warned.append("kernels")
-        is_large_enough = sum(jnp.size(leaf) for _, leaf in leaves) >= _MIN_SIZE_TO_WARN
-        if is_large_enough and not compressed_paths and not warned:
-            warned.append("all")
-            path, largest = max(leaves, key=lambda item: jnp.size(item[1]))
-            warning.warn(
-                f"{caller}: nothing is compressed, and all gradients are averaged "
-                f"exactly: no leaf is a matrix that factors of rank {rank} make "
-                f"{min_compression} times smaller. The largest, "
-                f"'{jax.tree_util.keystr(path)}', has shape {jnp.shape(largest)}. For "
-                "vectors use an element-wise compressor, as in bytegrad."
-            )
-        for path, leaf in leaves:
-            if jnp.ndim(leaf) == 3 and is_compressed(leaf) and not warned:
-                warned.append(jax.tree_util.keystr(path) or "the tree")
-                rows, columns = _matrix_shape(leaf)
-                warning.warn(
-                    f"{caller}: '{warned[0]}' of shape {jnp.shape(leaf)} is compressed "
-                    f"as one matrix of {rows} x {columns}, with rank {rank} for all of "
-                    "it. If its first axis indexes scanned layers, give each layer its "
-                    "own factors: bagua_jax.stacked(powersgd(...), 'layers'), with the "
-                    "key of the layers. If it is an attention kernel [inputs, heads, "
-                    "width], merge its heads to send less: see help(powersgd)."
-                )
+    # It is shared between calls, because stacked(...) calls init for each part.
+    doubts = _Doubts(f"factors of rank {rank} make {min_compression} times smaller")
 
     def init(params):
         leaves, structure = jax.tree.flatten(params)
-        warn_about_shapes(params)
-
-        def init_basis(index, leaf):
-            dtype = precision.wide_dtype(leaf)
-            if not is_compressed(leaf):
-                return primitives.vary_like(jnp.zeros(_NO_BASIS, dtype), leaf)
-            key = jax.random.fold_in(jax.random.key(seed), index)
-            basis = jax.random.normal(key, (_matrix_shape(leaf)[1], rank), dtype)
-            return primitives.vary_like(basis, leaf)
-
-        bases = [init_basis(index, leaf) for index, leaf in enumerate(leaves)]
-        error = precision.zeros(params)
+        doubts.warn(params, any(map(is_compressed, leaves)))
         return PowerSGDState(
             count=jnp.zeros([], jnp.int32),
-            basis=jax.tree.unflatten(structure, bases),
-            error=primitives.worker_local(error, axis_name),
+            basis=structure.unflatten(
+                itertools.starmap(first_basis, enumerate(leaves))
+            ),
+            error=primitives.worker_local(precision.zeros(params), axis_name),
             stamp=None,
         )
 
@@ -297,13 +220,6 @@ def powersgd(
     )
 
 
-def _matrix_shape(leaf: Any) -> tuple[int, int]:
-    """Return the rows and columns of a leaf as a matrix; a vector is one column."""
-    shape = jnp.shape(leaf)
-    columns = shape[-1] if len(shape) > 1 else 1
-    return math.prod(shape) // max(columns, 1), columns
-
-
 def _is_basis(q: jax.Array) -> bool:
     """Return whether a leaf of ``basis`` is a factor Q, and no placeholder."""
     return len(q) > 1
@@ -321,6 +237,36 @@ def _unit_columns(right: jax.Array, old: jax.Array) -> jax.Array:
 
 def _unvarying_zeros(x: jax.Array) -> jax.Array:
     return jnp.zeros(x.shape, precision.wide_dtype(x))
+
+
+@dataclasses.dataclass
+class _Doubts:
+    """Warn of parameters that a transform compresses poorly."""
+
+    rule: str
+    has_compressed: bool = False
+    once: warning.Once = dataclasses.field(default_factory=warning.Once)
+
+    def warn(self, params: optax.Params, is_compressed: bool) -> None:
+        """Examine a tree, of which a leaf ``is_compressed`` or none."""
+        self.has_compressed |= is_compressed
+        leaves = jax.tree.leaves_with_path(params)
+        size = sum(jnp.size(leaf) for _, leaf in leaves)
+        if size >= _MIN_SIZE_TO_WARN and not self.has_compressed:
+            path, largest = max(leaves, key=lambda item: jnp.size(item[1]))
+            self.once.warn(
+                "powersgd: nothing is compressed, and all gradients are averaged "
+                f"exactly: no leaf is a matrix that {self.rule}. The largest, "
+                f"'{jax.tree_util.keystr(path)}', has shape {jnp.shape(largest)}. For "
+                "vectors use an element-wise compressor, as in bytegrad."
+            )
+        elif is_compressed and stacking.find_layers(params):
+            self.once.warn(
+                "powersgd: all scanned layers share their factors. Give each layer its "
+                "own: bagua_jax.stacked(powersgd(...), 'layers')."
+            )
+        elif is_compressed and (doubt := stacking._unnamed_stack(params, "powersgd")):
+            self.once.warn(doubt)
 
 
 # --- batches and hints to the compiler, which change no result ---

@@ -8,7 +8,7 @@ the data, which is exact on every compiler.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 import jax
@@ -42,6 +42,7 @@ __all__ = [
     "row_shape",
     "saturate",
     "seeded",
+    "squarest",
     "unit_scale",
     "whole_bytes",
 ]
@@ -191,6 +192,22 @@ def poisoned(values: jax.Array, x: jax.Array) -> jax.Array:
 
 
 # --- rows ----------------------------------------------------------------------------
+
+
+def squarest(shape: Sequence[int]) -> tuple[int, int]:
+    """Cut a shape between two axes, into the matrix with the fewest rows and columns.
+
+    Of two equal cuts it takes the later one. A vector or a scalar is one column.
+
+    Example:
+        The kernels of flax's attention, and of a convolution in flax and in Equinox:
+
+        >>> [squarest(x) for x in ((512, 8, 64), (3, 3, 64, 128), (128, 64, 3, 3))]
+        [(512, 512), (576, 128), (128, 576)]
+    """
+    places = range(len(shape) - 1, 0, -1)
+    cuts = [(math.prod(shape[:k]), math.prod(shape[k:])) for k in places]
+    return min(cuts, key=sum, default=(math.prod(shape), 1))
 
 
 def row_shape(count: int, width: int) -> tuple[int, int]:

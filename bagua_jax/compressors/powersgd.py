@@ -1,5 +1,7 @@
 """Low-rank approximation by one power iteration per step."""
 
+import functools
+import itertools
 import math
 from typing import NamedTuple
 
@@ -11,6 +13,7 @@ from bagua_jax._internal.arguments import require_integer
 from bagua_jax._internal.workarounds.decompositions import qr
 from bagua_jax._internal.workarounds.products import matmul, transposed_matmul
 from bagua_jax.compressors import numerics
+from bagua_jax.compressors._by_leaf import ByLeaf, Shapes
 from bagua_jax.compressors.base import Compressor, CompressorFacts
 from bagua_jax.compressors.numerics import saturate, unit_scale
 
@@ -35,6 +38,11 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
     next step starts from Q' (warm start), so that it finds the leading singular vectors
     of a slowly changing M.
 
+    In an algorithm the vector joins several leaves. Each leaf is then cut into its own
+    squarest matrix, as in the algorithm ``powersgd``, if its factors have less than
+    half of its elements. The other leaves are sent exactly. A bucket without such a
+    matrix is reshaped as above, and the facts describe that case.
+
     Args:
         rank: r, 1 .. 4096; static.
         seed: random seed of the first step's Q, which is drawn from N(0, 1); static.
@@ -57,8 +65,8 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
         or infinity makes everything NaN, and does not change the state.
 
     Differences from the original:
-        One message with both factors instead of two all-reduces with a common P; a
-        flat vector instead of each layer's matrix; QR instead of Gram-Schmidt.
+        One message with both factors instead of two all-reduces with a common P; QR
+        instead of Gram-Schmidt.
 
     References:
         Vogels et al., `PowerSGD: Practical Low-Rank Gradient Compression for
@@ -94,25 +102,16 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
         d, x = x.shape[0], x.astype(jnp.float32)
         if not is_factored(d):
             return x, state
-        rows, columns = _matrix_shape(d)
-        unit, scale = unit_scale(x)
-        matrix = jnp.pad(unit, (0, rows * columns - d)).reshape(rows, columns)
-        left, _ = qr(matmul(matrix, state))
-        right = transposed_matmul(matrix, left / math.sqrt(rows))
-        length = numerics.length(right, axis=0)
-        # Keep the old column of Q if the new one is zero or not finite.
-        state = jnp.where(length > 0, right / jnp.where(length > 0, length, 1), state)
-        return PowerSGDPayload(left, right * scale[0]), state
+        return _factors(x, _matrix_shape(d), state)
 
     def decompress(payload, like):
+        if isinstance(payload, list):  # of each leaf
+            parts = [_product(x) if isinstance(x, tuple) else x for x in payload]
+            return saturate(jnp.concatenate(parts), like.dtype)
         d = math.prod(like.shape)
         if not is_factored(d):
             return payload.astype(like.dtype)
-        rows, _ = _matrix_shape(d)
-        flat, scale = unit_scale(payload.right.reshape(-1))
-        right = flat.reshape(payload.right.shape) * math.sqrt(rows)
-        matrix = matmul(payload.left, right.T)
-        return saturate(matrix.reshape(-1)[:d] * scale, like.dtype)
+        return saturate(_product(payload)[:d], like.dtype)
 
     def payload_bytes(like):
         d = math.prod(like.shape)
@@ -134,7 +133,64 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
         attained=attained,
         assumes="a first Q drawn independently of the vector, and the mean over it",
     )
-    return Compressor(init, compress, decompress, facts)
+    by_leaf = ByLeaf(compress, functools.partial(_for_leaves, rank, seed))
+    return Compressor(init, by_leaf, decompress, facts)
+
+
+def _for_leaves(rank: int, seed: int, shapes: Shapes) -> Compressor:
+    """Make the compressor of a vector that joins leaves of these shapes.
+
+    Its state has the factors Q of all matrices, one below the other.
+    """
+    flat = powersgd(rank, seed)
+    matrices = [numerics.squarest(shape) for shape in shapes]
+    is_factored = [2 * rank * (m + c) < m * c for m, c in matrices]
+    if not any(is_factored):
+        return flat
+    sizes = [m * c for m, c in matrices]
+    factored = list(itertools.compress(matrices, is_factored))
+    columns = [c for _, c in factored]
+
+    def init(x):
+        q = jax.random.normal(jax.random.key(seed), (sum(columns), rank))
+        return q.astype(jnp.float32)
+
+    def compress(key, x, state):
+        if len(state) != sum(columns):  # it was made for the flat vector
+            return flat.compress(key, x, state)
+        old = iter(jax.lax.split(state, columns))
+        payloads = list(jax.lax.split(x.astype(jnp.float32), sizes))
+        new = []
+        for k in itertools.compress(range(len(shapes)), is_factored):
+            payloads[k], q = _factors(payloads[k], matrices[k], next(old))
+            new.append(q)
+        return payloads, jnp.concatenate(new)
+
+    sent = sum(sizes) + sum(rank * (m + c) - m * c for m, c in factored)
+    facts = flat.facts._replace(payload_bytes=lambda like: 4 * sent)
+    return Compressor(init, compress, flat.decompress, facts)
+
+
+def _factors(
+    x: jax.Array, shape: tuple[int, int], q: jax.Array
+) -> tuple[PowerSGDPayload, jax.Array]:
+    """Take one power iteration on a vector, padded to a matrix; also return Q'."""
+    rows, columns = shape
+    unit, scale = unit_scale(x)
+    matrix = jnp.pad(unit, (0, rows * columns - x.size)).reshape(rows, columns)
+    left, _ = qr(matmul(matrix, q))
+    right = transposed_matmul(matrix, left / math.sqrt(rows))
+    length = numerics.length(right, axis=0)
+    # Keep the old column of Q if the new one is zero or not finite.
+    q = jnp.where(length > 0, right / jnp.where(length > 0, length, 1), q)
+    return PowerSGDPayload(left, right * scale[0]), q
+
+
+def _product(payload: PowerSGDPayload) -> jax.Array:
+    """Return the matrix of a payload as a vector, with its padding."""
+    flat, scale = unit_scale(payload.right.reshape(-1))
+    right = flat.reshape(payload.right.shape) * math.sqrt(len(payload.left))
+    return matmul(payload.left, right.T).reshape(-1) * scale
 
 
 def _matrix_shape(d: int) -> tuple[int, int]:

@@ -8,7 +8,6 @@ from unittest import mock
 
 import jax
 import numpy as np
-import optax
 import orbax.checkpoint as ocp
 
 import bagua_jax
@@ -29,7 +28,7 @@ def exchange_row(case: Exchange, folder: Path) -> dict:
         compressed = algorithms.compressed_mean(codec, axis_name="data")
     if case.shards:  # lossless, and with a state that the trainer must carry
         exact = algorithms.ef_sgd(compressors.identity(), axis_name="data")
-        compressed = heads_merged(algorithms.powersgd(rank=4, axis_name="data"))
+        compressed = algorithms.powersgd(rank=4, axis_name="data")
     plain = case.train(new(folder, "plain"), STEPS)
     with edited(case.edits, {"bagua_jax": bagua_jax, "exchange": exact}):
         same = case.train(new(folder, "exact"), STEPS)
@@ -145,26 +144,6 @@ def diloco(axis_name: str):
         outer_learning_rate=cases.OUTER_RATE,
         outer_momentum=cases.OUTER_MOMENTUM,
     )
-
-
-def heads_merged(tx: optax.GradientTransformation) -> optax.GradientTransformation:
-    """Give a transform each kernel of attention as a matrix, with its heads merged."""
-
-    def matrix(path, x):
-        if x.ndim != 3:
-            return x
-        if "out" in jax.tree_util.keystr(path, simple=True, separator=" ").split():
-            return x.reshape(-1, x.shape[2])  # [heads, width, outputs]
-        return x.reshape(len(x), -1)  # [inputs, heads, width]
-
-    def update(grads, state, params=None):
-        means, state = tx.update(jax.tree.map_with_path(matrix, grads), state)
-        return jax.tree.map(lambda x, grad: x.reshape(grad.shape), means, grads), state
-
-    def init(params):
-        return tx.init(jax.tree.map_with_path(matrix, params))
-
-    return optax.GradientTransformation(init, update)
 
 
 def save_workers(folder: Path | str, state) -> None:

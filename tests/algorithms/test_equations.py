@@ -15,10 +15,6 @@ RUNS = [
 ]
 
 
-# The tests cause this warning on purpose.
-pytestmark = pytest.mark.filterwarnings("ignore:powersgd.* as one matrix")
-
-
 @pytest.mark.parametrize(("name", "run"), RUNS)
 def test_oracle(name, run):
     assert_follows_its_oracle(name, run, "vmap", run.workers[0])

@@ -1,4 +1,4 @@
-"""Methods that read matrices warn of kernels with their outputs first."""
+"""Methods that read the last two axes warn of kernels with their outputs first."""
 
 import doctest
 import warnings
@@ -11,7 +11,6 @@ import pytest
 from bagua_jax import Workers, algorithms, wire
 
 METHODS = {
-    "powersgd": lambda: algorithms.powersgd(axis_name="workers"),
     "dion": lambda: algorithms.dion(axis_name="workers"),
     "orth_dion": lambda: algorithms.orth_dion(axis_name="workers", rank=8),
     "demo": lambda: algorithms.demo(0.1, topk=4, axis_name="workers"),
@@ -21,7 +20,7 @@ OUTPUTS_FIRST = [(128, 64, 3, 3), (128, 1, 1), (10, 128)]
 
 def transposed(tx):
     """Apply the wrapper to which the warning points."""
-    examples = doctest.DocTestParser().get_examples(algorithms.powersgd.__doc__)
+    examples = doctest.DocTestParser().get_examples(algorithms.dion.__doc__)
     names = {"jax": jax, "jnp": jnp, "optax": optax}
     exec(next(x.source for x in examples if "def transposed" in x.source), names)
     return names["transposed"](tx)
@@ -34,7 +33,7 @@ def sent(tx):
     return wire.count(step.lower(grads).compile()).bytes_per_worker
 
 
-@pytest.mark.release_except("powersgd")
+@pytest.mark.release_except("dion")
 @pytest.mark.parametrize("name", METHODS)
 def test_the_advised_wrapper_saves_bytes(name):
     with pytest.warns(UserWarning, match=rf"{name}: .*\(128, 64, 3, 3\) is poorly"):

@@ -104,11 +104,14 @@ def test_stacked_refuses_a_missing_key_unequal_layer_counts_and_an_inner_guard()
 
 
 def test_powersgd_warns_once_about_stacked_layers():
-    tx, params = powersgd(axis_name=AXIS), {"w": jnp.zeros((4, 32, 32))}
-    with pytest.warns(UserWarning, match=r"one matrix of 128 x 32.*stacked\(") as seen:
-        tx.init(params)
-        tx.init(params)
+    tx = powersgd(axis_name=AXIS)
+    layers = {"w": jnp.zeros((4, 32, 32)), "b": jnp.zeros((4, 32))}
+    with pytest.warns(UserWarning, match=r"share their factors.*stacked\(") as seen:
+        tx.init({"layers": layers})
+        tx.init({"layers": layers})
     assert len(seen) == 1
+    with pytest.warns(UserWarning, match=r"stacked\(powersgd\(...\), 'blocks'\)"):
+        tx.init({"blocks": layers})
 
 
 # --- fragments of layers --------------------------------------------------------------

@@ -26,7 +26,7 @@ from jax.tree_util import keystr
 
 from bagua_jax import Workers, processes, resize
 from bagua_jax._internal import warning
-from bagua_jax._internal.old_versions import layouts
+from bagua_jax._internal.old_versions import factors, layouts
 from bagua_jax._internal.old_versions.runs import checkpoints, documents
 from bagua_jax.experiments._config import Run, keywords, paths
 from bagua_jax.experiments._reuse import inherited, sources
@@ -416,7 +416,7 @@ def _resumed(
     init, _ = functions(RunParts(whole, task), workers.axis_name)
     initial = initial_params(run, task)
     state = workers.spmd(init)(initial)
-    arrays = ancestor.arrays
+    arrays = factors.recut(ancestor.arrays, to_arrays(state))
     if server.has_server(source):
         # It has stored the model once, and Adam's counter for each client.
         arrays = {

@@ -49,6 +49,10 @@ FAULTS = {
     "called name": (18, "bytegrad", {}, {"task": "mine:task(name=digits)"}),
     "of its function": (18, "ef21", {"compressor": "mine:f(1, name=sign)"}, {}),
     "On or Yes": (18, "bytegrad", {}, {"task": "table(path=a, ignore=[b, On])"}),
+    "rate rose": (18, "one_bit_adam", {"learning_rate": 0.1}, {}),
+    "doubly stochastic": (18, "decentralized", {"topology": "mine:graph"}, {}),
+    "last axis": (18, "powersgd", {}, {}),
+    "of all layers": (18, "ef_sgd", {"compressor": "powersgd(rank=4)"}, {}),
     "rare word": (17, "qadam", {"revise_variance": True}, {"task": "kjv"}),
     "float64 sweep": (
         12,

@@ -1,6 +1,7 @@
 """States and runs of PowerSGD from 0.17 go on with new matrices and their errors."""
 
 import pickle
+import shutil
 import sys
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from compatibility import old_cuts, stored_runs
 from compatibility.old_cuts import METHODS, SHAPES, loop_of, rows
 
 from bagua_jax import saving
+from bagua_jax._internal.old_versions.runs import corrections
 from bagua_jax.experiments import cli
 from bagua_jax.experiments._store import checkpoint
 from bagua_jax.processes import shard_files
@@ -113,3 +115,24 @@ def test_stopped_runs_go_on_with_their_errors(stored, monkeypatch, capsys):
     assert capsys.readouterr().out.count("continues after") == 2
     assert [len(errors) for errors in then] == [len(SHAPES)] * 2
     np.testing.assert_equal([opened[0], opened[-1]], then)
+
+
+@pytest.mark.parametrize(
+    ("params", "basis", "is_named"),
+    [
+        ((24, 4, 12), (12, 2), True),
+        ((24, 4, 3, 3), None, True),
+        ((3, 3, 4, 24), (24, 2), False),
+        ((24, 4, 12), (24, 12, 2), False),  # stacked layers
+        ((24, 12), (12, 2), False),
+    ],
+)
+def test_only_runs_with_another_cut_are_named(stored, params, basis, is_named):
+    (folder,) = stored.glob("runs/cuts/powersgd-*")
+    shutil.rmtree(arrays := folder / "checkpoints" / "4" / "default")
+    shapes = {".params['w']": params, ".opt_state[0].basis['w']": basis}
+    shard_files.write(arrays, {k: np.zeros(x) for k, x in shapes.items() if x})
+    config = {"task": "a", "workers": 2, "algorithm": {"name": "powersgd"}}
+    assert ["last axis" in x for x in corrections.of(folder, config)] == [
+        True
+    ] * is_named

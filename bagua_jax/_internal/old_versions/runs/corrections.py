@@ -174,6 +174,32 @@ ROWS = (
         "a table's column called On or Yes, for which the first column was taken",
         {"task": rf"^table\b.*{_TRUTH_WORD}"},
     ),
+    Correction(
+        "0.18",
+        "{name}, whose learning rate rose when its warm-up ended",
+        {_NAME: ("one_bit_adam",)},
+    ),
+    Correction(
+        "0.18",
+        "{name}, which one huge gradient made diverge",
+        {_NAME: ("one_bit_lamb",), "summary.diverged": True},
+    ),
+    Correction(
+        "0.18",
+        "{name} on a custom graph. It drifted if the matrix was not doubly stochastic",
+        {_NAME: ("decentralized", "quantized_gossip"), "algorithm.topology": ":"},
+    ),
+    Correction(
+        "0.18",
+        "{name}, which cut kernels before their last axis and sent too many bytes",
+        {_NAME: ("powersgd",), "may_have_another_cut": True},
+    ),
+    Correction(
+        "0.18",
+        "the compressor powersgd, which made one matrix of all layers",
+        {"algorithm": r"'(?!name'|label')\w+': (\{[^}]*)?'[^']*\bpowersgd\b"}
+        | {"may_have_matrices": True},
+    ),
     # --- 0.17 ---
     Correction(
         "0.17",

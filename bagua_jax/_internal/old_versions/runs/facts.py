@@ -208,21 +208,49 @@ def has_phases(run: Facts) -> bool:
 # --- the checkpoint ---
 
 
-@_derived
-def saved_arrays(run: Facts) -> str:
-    """A line such as ``.params['w'] float32`` for each array of a checkpoint."""
+def _index(run: Facts) -> dict[str, dict[str, Any]]:
+    """Return the shape and dtype of each array of a checkpoint, by its name."""
     import numpy as np  # --help must not wait for it
 
     first = max(run.folder.glob("checkpoints/*/*/0-of-*.npz"), default=None)
-    dtypes = {}
+    entries = {}
     try:
         for file in sorted(first.parent.glob("*-of-*.npz")) if first else ():
             with np.load(file) as arrays:
                 index = json.loads(str(arrays["index"]))
-            dtypes |= {entry["name"]: entry["dtype"] for entry in index}
+            entries |= {entry["name"]: entry for entry in index}
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile):
-        return ""  # whoever reads the checkpoint reports that
-    return "".join(f"{name} {dtype}\n" for name, dtype in dtypes.items())
+        return {}  # whoever reads the checkpoint reports that
+    return entries
+
+
+@_derived
+def saved_arrays(run: Facts) -> str:
+    """A line such as ``.params['w'] float32`` for each array of a checkpoint."""
+    return "".join(f"{name} {x['dtype']}\n" for name, x in _index(run).items())
+
+
+@_derived
+def may_have_matrices(run: Facts) -> bool:
+    """Whether a parameter has several dimensions, or no checkpoint tells."""
+    shapes = [x["shape"] for k, x in _index(run).items() if k.startswith(".params")]
+    return not shapes or any(len(shape) > 1 for shape in shapes)
+
+
+@_derived
+def may_have_another_cut(run: Facts) -> bool:
+    """Whether the squarest matrix of a parameter is not cut before its last axis."""
+    from bagua_jax.compressors.numerics import squarest  # it needs JAX
+
+    shapes = {name: entry["shape"] for name, entry in _index(run).items()}
+    paths = [x.removeprefix(".params") for x in shapes if x.startswith(".params")]
+    for path in paths:
+        factors = [x for name, x in shapes.items() if name.endswith(f".basis{path}")]
+        layers = len(factors[0]) - 2 if factors else 0  # the axes that `stacked` maps
+        shape = shapes[f".params{path}"][layers:]
+        if len(shape) > 2 and squarest(shape)[1] != shape[-1]:
+            return True
+    return not paths
 
 
 # --- the user's files, as seen from the working directory ---

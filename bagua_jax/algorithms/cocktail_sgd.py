@@ -1,6 +1,6 @@
 """CocktailSGD: a random mask, the largest elements inside it, and few bits for each."""
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -223,7 +223,7 @@ class _Mask(NamedTuple):
         """Return the elements inside the mask."""
         return self._parts(x)[:, self.places].reshape(-1)
 
-    def set(self, x: jax.Array, values: jax.Array) -> jax.Array:
+    def set(self, x: jax.Array, values: Any) -> jax.Array:
         """Replace the elements inside the mask."""
         parts = self._parts(x).at[:, self.places].set(values.reshape(self.owners, -1))
         return parts.reshape(-1)[: x.size]

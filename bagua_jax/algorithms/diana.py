@@ -132,8 +132,9 @@ def diana(
 
     def times_alpha(tree, plan):
         """Scale a tree; the default alpha depends on the length of each message."""
-        if alpha is not None or omega is None:
+        if alpha is not None:
             return optax.tree.scale(alpha, tree)
+        assert omega is not None
         devices = primitives.axis_size(primitives.axis_names(axis_name)[1:])
         alphas = [1 / (1 + omega(-(-size // devices))) for size in plan.sizes]
         return jax.tree.map(operator.mul, shards.by_bucket(alphas, plan, tree), tree)

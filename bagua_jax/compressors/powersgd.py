@@ -3,7 +3,7 @@
 import functools
 import itertools
 import math
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -106,7 +106,9 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
 
     def decompress(payload, like):
         if isinstance(payload, list):  # of each leaf
-            parts = [_product(x) if isinstance(x, tuple) else x for x in payload]
+            parts = [
+                _product(x) if isinstance(x, PowerSGDPayload) else x for x in payload
+            ]
             return saturate(jnp.concatenate(parts), like.dtype)
         d = math.prod(like.shape)
         if not is_factored(d):
@@ -159,7 +161,7 @@ def _for_leaves(rank: int, seed: int, shapes: Shapes) -> Compressor:
         if len(state) != sum(columns):  # it was made for the flat vector
             return flat.compress(key, x, state)
         old = iter(jax.lax.split(state, columns))
-        payloads = list(jax.lax.split(x.astype(jnp.float32), sizes))
+        payloads: list[Any] = list(jax.lax.split(x.astype(jnp.float32), sizes))
         new = []
         for k in itertools.compress(range(len(shapes)), is_factored):
             payloads[k], q = _factors(payloads[k], matrices[k], next(old))

@@ -38,7 +38,8 @@ def recut(arrays: Mapping[str, Any], likes: Mapping[str, Any]) -> dict[str, Any]
 
 
 def _has_other_rows(stored: Any, like: Any) -> bool:
-    old, new = getattr(stored, "shape", ()), like.shape
+    old: tuple[int, ...] = getattr(stored, "shape", ())
+    new = like.shape
     is_factor = like.dtype == np.float32 and len(old) == len(new) > 1
     return is_factor and old[-1] == new[-1] and old[-2] != new[-2]
 

@@ -316,10 +316,10 @@ class TestOneBitAdam:
             np.testing.assert_allclose(update[0], expected, atol=2e-6)
 
     def test_uncompressed_one_bit_adam_is_preconditioned_heavy_ball(self):
-        """The iterates have the characteristic polynomial of the heavy-ball method.
+        """The steps, without their bias correction, are those of a heavy ball.
 
-        It is z^2 - (1 + b1 - (1 - b1) h) z + b1. Here h is the curvature times rate /
-        sqrt(v), and v is the frozen variance.
+        Each is b1 times the last, minus (1 - b1) h x. Here h is the curvature times
+        rate / sqrt(v), and v is the frozen variance with its bias correction.
         """
         b1, rate, warmup = 0.8, 0.05, 5
         tx = alg.one_bit_adam(
@@ -337,10 +337,10 @@ class TestOneBitAdam:
             xs.append(float(x[0, 0]))
             v = float(state.nu[0, 0])
         assert v is not None
-        h = 2.0 * rate / (np.sqrt(v) + 1e-8)
-        for before, now, after in zip(xs[1:], xs[2:], xs[3:], strict=False):
-            expected = (1 + b1 - (1 - b1) * h) * now - b1 * before
-            np.testing.assert_allclose(after, expected, atol=1e-5)
+        h = 2.0 * rate / (np.sqrt(v / (1 - 0.9**warmup)) + 1e-8)
+        steps = np.diff(xs) * (1 - b1 ** np.arange(warmup + 1, warmup + 6))
+        expected = b1 * steps[:-1] - (1 - b1) * h * np.array(xs[1:-1])
+        np.testing.assert_allclose(steps[1:], expected, atol=1e-5)
 
     def test_entries_without_gradient_in_the_warm_up_stand_still(self):
         silent = jnp.arange(37) < 5

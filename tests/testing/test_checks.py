@@ -164,6 +164,19 @@ def collective_init(*, axis_name):
     return optax.GradientTransformationExtraArgs(init, GOOD(axis_name=axis_name).update)
 
 
+def centred(*, axis_name):
+    """Subtract offsets whose mean over the workers is zero, and never recover that."""
+
+    def init(params):
+        return primitives.worker_local(optax.tree.zeros_like(params), axis_name)
+
+    def exchange(grads, offsets, axis_name):
+        result, _ = mean(optax.tree.sub(grads, offsets), (), axis_name)
+        return result, optax.tree.sub(grads, result)
+
+    return transform(exchange, init)(axis_name=axis_name)
+
+
 FAULTS = [
     ("devices_may_be_shared", transform(assumes_one_device), {}),
     ("extra_arguments_are_ignored", no_extra, {}),
@@ -184,6 +197,7 @@ FAULTS = [
     ("wrappers_compose", transform(remembers()), {}),
     ("non_finite_values_are_seen", transform(hides), {}),
     ("non_finite_values_are_seen", transform(hides_in_matrices), {}),
+    ("a_restart_from_one_device_converges", centred, {}),
     ("one_worker_trains", transform(by_peers), {}),
     ("bytes_are_as_stated", GOOD, {"sends": traffic.allreduce(1 / 2)}),
     (

@@ -38,10 +38,11 @@ def recut(arrays: Mapping[str, Any], likes: Mapping[str, Any]) -> dict[str, Any]
 
 
 def _has_other_rows(stored: Any, like: Any) -> bool:
-    old: tuple[int, ...] = getattr(stored, "shape", ())
-    new = like.shape
-    is_factor = like.dtype == np.float32 and len(old) == len(new) > 1
-    return is_factor and old[-1] == new[-1] and old[-2] != new[-2]
+    if like.dtype != np.float32 or len(like.shape) < 2:
+        return False
+    if len(getattr(stored, "shape", ())) != len(like.shape):
+        return False
+    return stored.shape[-1] == like.shape[-1] and stored.shape[-2] != like.shape[-2]
 
 
 def _had_another_cut(

@@ -240,15 +240,14 @@ def may_have_matrices(run: Facts) -> bool:
 @_derived
 def may_have_another_cut(run: Facts) -> bool:
     """Whether the squarest matrix of a parameter is not cut before its last axis."""
-    from bagua_jax.compressors.numerics import squarest  # it needs JAX
-
     shapes = {name: entry["shape"] for name, entry in _index(run).items()}
     paths = [x.removeprefix(".params") for x in shapes if x.startswith(".params")]
     for path in paths:
         factors = [x for name, x in shapes.items() if name.endswith(f".basis{path}")]
         layers = len(factors[0]) - 2 if factors else 0  # the axes that `stacked` maps
         shape = shapes[f".params{path}"][layers:]
-        if len(shape) > 2 and squarest(shape)[1] != shape[-1]:
+        sums = [math.prod(shape[:k]) + math.prod(shape[k:]) for k in range(len(shape))]
+        if len(shape) > 2 and min(sums[1:]) < sums[-1]:
             return True
     return not paths
 

@@ -21,6 +21,7 @@ from bagua_jax import processes
 from bagua_jax._internal import placeholders
 from bagua_jax._internal.old_versions import (
     counter_shares,
+    factors,
     formats,
     layouts,
     pickles,
@@ -370,6 +371,7 @@ def _restore_tree(
             arrays[path] = _narrowed(arrays[path], likes[path])
     arrays = shuffled_blocks.reordered(arrays, like)
     arrays = counter_shares.converted(arrays, like)
+    arrays = factors.recut(arrays, likes)
     for own in _local_paths(like, "each", likes.keys() & arrays):
         arrays = states.for_each_worker(arrays, {path: likes[path] for path in own})
     likes = _with_stored_rows(likes, arrays, like)
@@ -629,7 +631,7 @@ def _read(folder: Path, caller: str, like: dict[str, Any]) -> dict[str, Any]:
     and :func:`from_arrays` converts them.
     """
     stored = shard_files.find(folder / "state")
-    if set(stored) != set(like):
+    if set(stored) != set(like) or factors.outdated(stored, like):
         return shard_files.read(folder / "state")
     _require_same_types(caller, stored, like)
     return shard_files.read(folder / "state", like)

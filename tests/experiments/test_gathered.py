@@ -25,11 +25,19 @@ def in_a_loop(g, axis):
     return lax.scan(lambda _, x: (None, jnp.median(x)), None, rows.T)[1]
 
 
+def in_turn(g, axis_name):
+    rows = g[None]
+    for axis in jax.tree.leaves(axis_name)[::-1]:
+        rows = lax.all_gather(rows, axis, tiled=True)
+    return jnp.median(rows, axis=0)
+
+
 RULES = {
     "median": median,
     "loop": in_a_loop,
     "jit": lambda g, axis: jax.jit(median, static_argnums=1)(g, axis),
     "sum": lambda g, axis: median(g, axis) + 0 * lax.psum(g, axis),
+    "in_turn": in_turn,
     # These differ between workers.
     "own": lambda g, axis: median(g, axis) + g,
     "row": lambda g, axis: lax.all_gather(g, axis)[lax.axis_index(axis)],
@@ -68,6 +76,7 @@ FIELDS = {
     "sweep": {"sweep": {"optimizer.learning_rate": [0.5, 0.25]}},
     "skip": {"on_nan": "skip"},
 }
+NODES = {"nodes": {"per_node": 2}, "real_nodes": {"per_node": 2, "where": "devices"}}
 
 
 @pytest.mark.release_except("median-simulate", "median-devices")
@@ -76,17 +85,19 @@ FIELDS = {
     [
         *(("median", x) for x in FIELDS),
         *((x, "simulate") for x in ("loop", "jit", "sum")),
+        ("in_turn", "nodes"),
+        ("median", "real_nodes"),
     ],
 )
 def test_a_gathered_median_trains(lab, rule, place):
-    run = train(lab, rule, **FIELDS[place])
+    run = train(lab, rule, **(FIELDS | NODES)[place])
     x = momentum = np.zeros(32)
     for _ in range(3):
         grads = [(c["curvature"] * (x - c["target"])).mean(0) for c in run.clients()]
         momentum = 0.5 * momentum + np.median(grads, axis=0)
         x = x - 0.5 * momentum
     np.testing.assert_allclose(run.model(), x, atol=1e-5)
-    if rule != "sum" and place != "skip":
+    if rule not in ("sum", "in_turn") and place != "skip":
         assert run.summary["wire"]["bytes_per_worker"] == 3 * 32 * 4
 
 
@@ -94,6 +105,14 @@ def test_a_gathered_median_trains(lab, rule, place):
 def test_sampled_clients_may_gather_too(lab):
     run = train(lab, "median", participation=3)
     assert run.summary["eval/excess_loss"] < run.metrics[0]["eval/excess_loss"]
+
+
+@pytest.mark.release_except("median")
+@pytest.mark.parametrize("rule", ["median", "loop", "jit"])
+def test_a_simulation_says_that_it_cannot_gather_over_two_axes(lab, rule):
+    words = r"over both axes at once \(.*test_gathered.py, line \d+\). Take one axis"
+    with pytest.raises(experiments.RunError, match=words):
+        train(lab, rule, per_node=2)
 
 
 @pytest.mark.release_except("own", "row")

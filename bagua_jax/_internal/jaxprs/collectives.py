@@ -25,6 +25,15 @@ def exchanges(jaxpr: Any, axes: Sequence[str]) -> bool:
     )
 
 
+def exchanges_over_all(jaxpr: Any, axes: Sequence[str]) -> bool:
+    """Return whether one collective spans all these axes, and is not a sum."""
+    return any(
+        all(is_collective(eqn, [axis]) for axis in axes)
+        for eqn in all_equations(jaxpr)
+        if eqn.primitive.name not in kinds.PSUMS
+    )
+
+
 def exchanges_on_own_condition(jaxpr: Any, axes: Sequence[str]) -> bool:
     """Return whether a collective is in a branch whose condition is typed varying."""
     for eqn in jaxpr.eqns:

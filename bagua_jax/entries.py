@@ -89,11 +89,15 @@ class Sampling(NamedTuple):
             They need not be in ``server`` too. The other field counts in the uplink,
             unless the step itself updates the mean from its messages.
         unless: arguments of the algorithm that rule out sampling if they are set.
+        personal: whether each worker keeps its whole model, so that the models need not
+            become equal. A run then scores the workers' own models, also without a
+            server.
     """
 
     server: tuple[str, ...] = ()
     means: Mapping[str, str] = {}
     unless: tuple[str, ...] = ()
+    personal: bool = False
 
 
 def _by_staleness(

@@ -20,7 +20,8 @@ class Job(NamedTuple):
         staleness: the server's updates since the job began.
         source: the slot of the model from which it began.
         target: the slot for the server's newest model, or -1.
-        lag: like params, the former model minus the latter.
+        lag: like params, the former model minus the latter; ``None`` for a leaf that
+            stays with the client.
     """
 
     staleness: ArrayLike
@@ -60,9 +61,9 @@ def true_model(params: Any, facts: ClientFacts | None) -> Any:
     """Return the model that a client really has, if it began from an old one."""
     if facts is None or facts.job is None or facts.job.lag is None:
         return params
-    import optax
+    import jax
 
-    return optax.tree.add(params, facts.job.lag)
+    return jax.tree.map(lambda x, y: x if y is None else x + y, params, facts.job.lag)
 
 
 class Place(NamedTuple):

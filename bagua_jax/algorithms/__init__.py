@@ -54,6 +54,7 @@ from bagua_jax.algorithms.gradient_tracking import (
 from bagua_jax.algorithms.hierarchical_averaging import (
     hierarchical_averaging as hierarchical_averaging,
 )
+from bagua_jax.algorithms.local_only import local_only as local_only
 from bagua_jax.algorithms.local_sgd import local_sgd as local_sgd
 from bagua_jax.algorithms.low_precision_decentralized import (
     low_precision_decentralized as low_precision_decentralized,

@@ -9,6 +9,7 @@ import optax
 from jax.typing import ArrayLike
 
 from bagua_jax._internal import checks
+from bagua_jax.aggregators import Aggregator
 from bagua_jax.algorithms import weights
 from bagua_jax.algorithms.diloco import outer_steps
 from bagua_jax.averaging import averaging
@@ -53,6 +54,7 @@ def fedavg(
     axis_name: AxisName,
     local_steps: int,
     outer_learning_rate: float = 1.0,
+    aggregator: Aggregator | None = None,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Let clients take H local steps, and average their models (FedAvg).
@@ -72,17 +74,20 @@ def fedavg(
             ``None`` sends the whole change. With a biased one, such as ``topk``, a
             client adds its compression error to its next change (error feedback).
         outer_learning_rate: eta > 0, the server's rate; 1 in the paper.
+        aggregator: combines the clients' changes instead of their mean, such as
+            ``aggregators.median()``. It takes no weights.
 
     Returns:
         All workers must start from equal params, which may be loaded after ``init``.
 
     Communication:
         Every H steps one all-reduce of the parameters for each bucket, or one
-        all-gather of the compressor's payload.
+        all-gather of the compressor's payload. An aggregator needs an all-gather too.
 
     State:
-        By default only a counter, as in ``local_sgd``. With a compressor or another eta
-        it is the state of ``diloco``: x, and the errors of a biased compressor.
+        By default only a counter, as in ``local_sgd``. With a compressor, an aggregator
+        or another eta it is the state of ``diloco``: x, and a biased compressor's
+        errors.
         If a worker fails (``gone=`` in ``resize``), its unsent steps are lost.
 
     References:
@@ -99,9 +104,12 @@ def fedavg(
     """
     caller = "fedavg"
     checks.require_options(caller, outer_learning_rate=outer_learning_rate)
-    if compressor is not None or not checks.is_one(outer_learning_rate):
+    is_plain_mean = compressor is None and aggregator is None
+    if not (is_plain_mean and checks.is_one(outer_learning_rate)):
         server = optax.sgd(outer_learning_rate)
-        return server_rounds(caller, server, compressor, axis_name, local_steps, seed)
+        return server_rounds(
+            caller, server, compressor, axis_name, local_steps, seed, aggregator
+        )
 
     def init(params):
         return FedAvgState(jnp.zeros([], jnp.int32))
@@ -122,6 +130,7 @@ def fedavgm(
     local_steps: int,
     outer_learning_rate: float = 1.0,
     outer_momentum: float = 0.9,
+    aggregator: Aggregator | None = None,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Apply heavy-ball momentum to the clients' mean change (FedAvgM).
@@ -133,7 +142,7 @@ def fedavgm(
     x and D are as in ``fedavg``, and v starts at 0.
 
     Args:
-        compressor: as in ``fedavg``.
+        compressor, aggregator: as in ``fedavg``.
         outer_learning_rate: eta > 0, the server's rate.
         outer_momentum: beta, in [0, 1).
 
@@ -170,7 +179,9 @@ def fedavgm(
         caller, outer_learning_rate=outer_learning_rate, outer_momentum=outer_momentum
     )
     server = optax.sgd(outer_learning_rate, outer_momentum)
-    return server_rounds(caller, server, compressor, axis_name, local_steps, seed)
+    return server_rounds(
+        caller, server, compressor, axis_name, local_steps, seed, aggregator
+    )
 
 
 @_with_server
@@ -183,6 +194,7 @@ def fedadam(
     b1: float = 0.9,
     b2: float = 0.99,
     eps: float = 1e-3,
+    aggregator: Aggregator | None = None,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Apply Adam without bias correction to the clients' mean change (FedAdam).
@@ -195,7 +207,7 @@ def fedadam(
     x and D are as in ``fedavg``. m starts at 0, and v at tau squared.
 
     Args:
-        compressor: as in ``fedavg``.
+        compressor, aggregator: as in ``fedavg``.
         outer_learning_rate: eta > 0, the server's rate. Tune it with the clients' rate.
         eps: tau > 0; a smaller value makes the method more adaptive.
 
@@ -231,7 +243,9 @@ def fedadam(
         return b2 * v + (1 - b2) * square
 
     server = _adaptive("fedadam", second_moment, outer_learning_rate, b1, b2, eps)
-    return server_rounds("fedadam", server, compressor, axis_name, local_steps, seed)
+    return server_rounds(
+        "fedadam", server, compressor, axis_name, local_steps, seed, aggregator
+    )
 
 
 @_with_server
@@ -244,6 +258,7 @@ def fedyogi(
     b1: float = 0.9,
     b2: float = 0.99,
     eps: float = 1e-3,
+    aggregator: Aggregator | None = None,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Apply Yogi without bias correction to the clients' mean change (FedYogi).
@@ -256,7 +271,7 @@ def fedyogi(
     x and D are as in ``fedavg``. m starts at 0, and v at tau squared.
 
     Args:
-        compressor: as in ``fedavg``.
+        compressor, aggregator: as in ``fedavg``.
         outer_learning_rate: eta > 0, the server's rate. Tune it with the clients' rate.
         eps: tau > 0; a smaller value makes the method more adaptive.
 
@@ -291,7 +306,9 @@ def fedyogi(
         return v - (1 - b2) * square * jnp.sign(v - square)
 
     server = _adaptive("fedyogi", second_moment, outer_learning_rate, b1, b2, eps)
-    return server_rounds("fedyogi", server, compressor, axis_name, local_steps, seed)
+    return server_rounds(
+        "fedyogi", server, compressor, axis_name, local_steps, seed, aggregator
+    )
 
 
 def _adaptive(
@@ -325,12 +342,17 @@ def server_rounds(
     axis_name: AxisName,
     local_steps: int,
     seed: int,
+    aggregator: Aggregator | None = None,
     weight: Callable[[weights.Client], ArrayLike] | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Give the mean of the clients' messages to the server's optimizer."""
-    exchange = averaging(caller, compressor, axis_name, plan="all_gather")
+    exchange = averaging(
+        caller, compressor, axis_name, plan="all_gather", aggregator=aggregator
+    )
     if compressor is not None:
-        exchange = weights.with_exact_statistics(exchange, caller, axis_name)
+        exchange = weights.with_exact_statistics(
+            exchange, caller, axis_name, aggregator
+        )
     outer = weights.outer_optimizer(caller, 1.0, 0.0, server, axis_name)
     return outer_steps(
         caller, exchange, outer, axis_name, local_steps, seed=seed, weight=weight

@@ -92,7 +92,7 @@ def fedbuff(
         return client.weight * (1.0 + client.staleness) ** -power
 
     return server_rounds(
-        caller, server, compressor, axis_name, local_steps, seed, weight
+        caller, server, compressor, axis_name, local_steps, seed, weight=weight
     )
 
 

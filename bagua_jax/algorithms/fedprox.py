@@ -9,7 +9,9 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax._internal import checks
+from bagua_jax.aggregators import Aggregator
 from bagua_jax.algorithms import weights
+from bagua_jax.averaging import averaging
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
 
@@ -43,6 +45,7 @@ def fedprox(
     axis_name: AxisName,
     local_steps: int,
     proximal: float,
+    aggregator: Aggregator | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Pull each client towards the server's model, and average the models (FedProx).
 
@@ -61,12 +64,14 @@ def fedprox(
             it evaluates the loss again, as a line search does, that loss has no
             proximal term.
         proximal: mu, at least 0; with 0 the method is ``fedavg``.
+        aggregator: as in ``fedavg``.
 
     Returns:
         All workers must start from equal params, which may be loaded after ``init``.
 
     Communication:
-        Every H steps one all-reduce of the parameters for each bucket.
+        Every H steps one all-reduce of the parameters for each bucket; with an
+        aggregator, one all-gather.
 
     State:
         A pair: the optimizer's state, worker-local, and the server's model.
@@ -92,9 +97,17 @@ def fedprox(
         >>> jax.vmap(train, axis_name="workers")(jnp.array([-2.0, -6.0])).tolist()
         [3.0, 3.0]
     """
+    exchange = averaging("fedprox", None, axis_name, aggregator=aggregator)
 
     def mean(y, x, client):
-        return client.mean(y)
+        if aggregator is None:
+            return client.mean(y)
+        move = optax.tree.sub(x, y)
+        key = jax.random.key(0)  # nothing is drawn without a compressor
+        move, _, _ = exchange.average(
+            move, *exchange.init(move), key, client.round, client.weight
+        )
+        return optax.tree.sub(x, move)
 
     return proximal_rounds("fedprox", optimizer, axis_name, local_steps, proximal, mean)
 

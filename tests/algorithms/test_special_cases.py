@@ -1,15 +1,18 @@
 """A paper's name is the very program of a general algorithm, and has its contracts."""
 
 import re
+from functools import partial
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 import pytest
 from table import SPECIAL_CASES
 
 from bagua_jax import algorithms as alg
 from bagua_jax import testing
+from bagua_jax._internal.jaxprs import exchanges
 from bagua_jax.algorithms.fedavg import _adaptive
 from bagua_jax.compressors import minmax_uint8, qsgd, randk, topk
 
@@ -80,7 +83,34 @@ def program(name, options):
 
 
 def test_every_special_case_has_a_row():
-    assert SPECIAL_CASES.items() <= {row[:2] for row in EQUAL}
+    rows = {row[:2] for row in EQUAL} | {("local_only", "local_sgd")}  # see below
+    assert SPECIAL_CASES.items() <= rows
+
+
+@pytest.mark.parametrize("n", [1, 3])
+def test_local_only_is_local_sgd_before_its_first_exchange_and_sends_nothing(n):
+    keys = jax.random.split(jax.random.key(0))
+    gradients = {
+        "a": jax.random.normal(keys[0], (n, 7, 700, 7)),
+        "b": jax.random.normal(keys[1], (n, 7, 5), jnp.bfloat16),
+    }
+
+    def trained(algorithm, gradients):
+        tx = optax.chain(optax.sgd(0.01, 0.9), algorithm)
+
+        def step(carry, gradient):
+            updates, state = tx.update(gradient, carry[1], carry[0])
+            return (optax.apply_updates(carry[0], updates), state), None
+
+        x = jax.tree.map(lambda x: jnp.ones_like(x[0]), gradients)
+        return jax.lax.scan(step, (x, tx.init(x)), gradients)[0][0]
+
+    alone = partial(trained, alg.local_only(axis_name="w", local_steps=2))
+    never = partial(trained, alg.local_sgd(axis_name="w", local_steps=8))
+    models = (jax.jit(jax.vmap(f, axis_name="w"))(gradients) for f in (alone, never))
+    jax.tree.map(np.testing.assert_array_equal, *models)
+    one = jax.tree.map(lambda x: x[0], gradients)
+    assert not exchanges(jax.make_jaxpr(alone, (), [("w", n)])(one).jaxpr, ["w"])
 
 
 @every_name

@@ -40,6 +40,53 @@ def task(has_state: bool = False, weighted: bool = False, dropout: bool = False)
     )
 
 
+def in_halves(has_state: bool = False, weighted: bool = False, dropout: bool = False):
+    """The same task, whose weights and state have a body and a head."""
+    whole = task(has_state, weighted, dropout)
+
+    def cut(x):
+        return dict(zip(("body", "head"), jnp.split(x, 2), strict=True))
+
+    def joined(x):
+        return jnp.concatenate([x["body"], x["head"]])
+
+    def loss(w, batch, state=None, **key):
+        if state is None:
+            return whole.loss(joined(w), batch, **key)
+        value, state = whole.loss(joined(w), batch, state=joined(state), **key)
+        return value, cut(state)
+
+    def evaluate(w, test, **state):
+        return whole.evaluate(joined(w), test, *map(joined, state.values()))
+
+    return whole._replace(
+        init=lambda key: cut(whole.init(key)),
+        loss=loss,
+        evaluate=evaluate,
+        init_state=(lambda key: cut(jnp.zeros(plain.DIM))) if has_state else None,
+    )
+
+
+@algorithm("weight", "local steps", sampling=Sampling(server=("x",), personal=True))
+def pulled(*, axis_name, local_steps: int):
+    """Move each client's own model half way to the mean of the last round."""
+
+    def init(params):
+        return {"x": weights.worker_copy(params, axis_name)}
+
+    def step(y, state, plan, client):
+        def exchange(y, x):
+            y = jax.tree.map(lambda y, x: (y + x) / 2, y, x)
+            return y, client.mean(y)
+
+        y, x = client.at_end(exchange, y, state["x"])
+        return y, {"x": x}
+
+    return weights.transform(
+        "pulled", init, step, axis_name, local_steps=local_steps, model_copy="x"
+    )
+
+
 class State(NamedTuple):
     count: Any
     anchor: Any
@@ -61,8 +108,11 @@ def fednova(*, axis_name, local_steps: int, fault: str = ""):
     def step(y, state, plan):
         taken = state.taken + 1
 
+        def moved(y, x):
+            return x + mean(jnp.ones((), y.dtype) * local_steps) * mean((y - x) / taken)
+
         def exchange(y, x):
-            new = x + mean(jnp.ones((), y.dtype) * local_steps) * mean((y - x) / taken)
+            new = jax.tree.map(moved, y, x)
             return new, new
 
         if fault == "static":

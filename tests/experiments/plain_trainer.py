@@ -101,12 +101,17 @@ def gradient(c, w, rows, state, key):
 
 
 def has_server(c):
-    return c.sampling or c.epochs or c.weighting == "size"
+    return c.sampling or c.epochs or c.weighting == "size" or c.personal
+
+
+def kept(c):
+    """Return which elements of the weights and of the state stay with a client."""
+    return (np.arange(DIM) >= DIM // 2) & bool(c.personal) | (c.algorithm == "alone")
 
 
 def links(c):
     """Return the bytes of a round to and from the server, as means over all clients."""
-    taking, model = len(cohort(c.sampling, 0)), 8 * DIM
+    taking, model = len(cohort(c.sampling, 0)), 8 * np.sum(~kept(c))
     up = {"SCAFFOLD": 2 * model, "own FedNova": model + 8}.get(c.algorithm, model)
     down = up
     if c.algorithm == "FedAvgM top-k":  # a value and its index
@@ -123,7 +128,10 @@ def clipped(c, g):
 
 
 def train(c):
-    """Return each round's weights and model state, each record's loss, and epochs."""
+    """Return each round's weights and model state, each record's loss, and epochs.
+
+    If clients keep a part, a round has the mean of their models, and ``own`` the last.
+    """
     parts = unequal(None, N, SEED)
     if c.split == "iid":
         parts = stream("shard").permutation(30).reshape(N, -1)
@@ -147,6 +155,7 @@ def train(c):
     x, found, losses, epochs = np.ones(DIM), [], [], 0
     outer, inner = server.init(x), [client.init(x)] * N
     states, controls, errors = np.zeros((3, N, DIM))
+    is_kept, models = kept(c), np.ones((N, DIM))
     for number in range(ROUNDS):
         who, sent, counts = cohort(c.sampling, number), [], []
         control = np.average(controls, 0, sizes)
@@ -167,15 +176,15 @@ def train(c):
                 continue
             if (c.client_optimizer or (c.epochs and "reset")) == "reset":
                 inner[i] = client.init(x)
-            y, rates = x, []
+            y, rates = np.where(is_kept, models[i], x), []
             for k, rows in enumerate(own):
                 rates.append(rate(number if c.epochs else number * steps + k))
                 value, g, _, states[i] = gradient(c, y, rows, states[i], keys[k])
                 values[slot].append(value)
                 update, inner[i] = client.update(clipped(c, g), inner[i])
-                pull = PROXIMAL * (x - y) * (c.algorithm == "FedProx")
+                pull = PROXIMAL * (x - y) * ~is_kept * (c.algorithm == "FedProx")
                 y = y + rates[-1] * (np.asarray(update) + pull + controls[i] - control)
-            delta = x - y
+            models[i], delta = y, (x - y) * ~is_kept
             if c.algorithm == "SCAFFOLD":
                 controls[i] += delta / sum(rates) - control
             if c.algorithm == "FedAvgM top-k":
@@ -199,6 +208,9 @@ def train(c):
         x = x + scale.get(c.algorithm, 1) * np.asarray(update)
         state = np.average(states[who], 0, sizes[who])
         if has_server(c):
-            states[:] = state
-        found.append(np.append(x, state))
-    return SimpleNamespace(models=np.array(found), losses=losses, epochs=epochs)
+            states[:] = np.where(is_kept, states, state)
+        own = np.hstack([np.where(is_kept, models, x), states])
+        found.append(own.mean(0) if is_kept.any() else np.append(x, state))
+    return SimpleNamespace(
+        models=np.array(found), own=own, losses=losses, epochs=epochs
+    )

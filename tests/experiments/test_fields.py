@@ -25,6 +25,7 @@ VALUES = {
     "local_epochs": 2,
     "weighting": "size",
     "client_optimizer": "reset",
+    "personal": "Dense_0",
     "batch_size": 8,
     "global_batch_size": 32,
     "accumulate": 2,
@@ -63,6 +64,7 @@ WITH_EPOCHS = {"weighting": "equal", "client_optimizer": "keep"}  # other defaul
 NEEDS = {
     "per_node": {"algorithms": ["decentralized"], "rounds": 4},  # not an exact mean
     "weighting": {"sharding": "dirichlet_classes(0.5)"},  # clients of several sizes
+    "personal": {"task": "digits"},  # a model with several leaves
     "local_epochs": {"algorithms": [{"name": "fedavg", "local_steps": 1}]},
 }
 """What a field needs to have an effect."""

@@ -9,6 +9,7 @@ import jax
 import numpy as np
 import pytest
 
+from bagua_jax.experiments import load
 from bagua_jax.experiments._step import stepping
 from bagua_jax.experiments._step.federated import roles
 
@@ -50,10 +51,10 @@ def pairs(c):
     return {*itertools.combinations(c.items(), 2)}
 
 
-def covering(seed):
+def covering(seed, options=OPTIONS):
     """Choose configs until each pair is in one that runs; add one for each refusal."""
     rng = random.Random(seed)
-    drawn = [{k: rng.choice(x) for k, x in OPTIONS.items()} for _ in range(600)]
+    drawn = [{k: rng.choice(x) for k, x in options.items()} for _ in range(600)]
     valid = [(c, pairs(c)) for c in drawn if not refusal(c)]
     left, chosen = set().union(*(own for _, own in valid)), []
     while left:
@@ -64,6 +65,17 @@ def covering(seed):
 
 
 CONFIGS = covering(seed=0)
+# Each client keeps its head, or with "alone" (local_only) its whole model.
+OWN_MODELS = [
+    c | {"personal": c["algorithm"] != "alone"}
+    for c in covering(
+        0,
+        OPTIONS
+        | {"algorithm": (*OPTIONS["algorithm"][:-1], "alone")}
+        | {"weighting": (None, "equal", "size"), "where": ("simulate", "devices")}
+        | {"client_optimizer": (None, "keep", "reset")},
+    )
+]
 # Weights by size need three options at once, so pairs would hardly test them.
 DEFAULT = {name: values[0] for name, values in OPTIONS.items()} | {
     "sampling": 2,
@@ -103,7 +115,11 @@ def written(c, plain):
         "SCAFFOLD": {"name": "scaffold"},
         "own FedNova": {"name": "own_federated:fednova"},
         "FedSGD": {"name": "gradient_allreduce"},
+        "alone": {"name": "local_only"},
     }[c.algorithm] | {"label": "it"}
+    if c.personal:
+        algorithm["personal"] = "head"
+    task = "in_halves" if c.personal else "task"
     if not c.epochs and c.algorithm != "FedSGD":
         algorithm["local_steps"] = plain.LOCAL_STEPS
     length = plain.ROUNDS * algorithm.get("local_steps", 1)
@@ -111,9 +127,9 @@ def written(c, plain):
         {"momentum": 0.9} if c.optimizer == "momentum" else {"name": c.optimizer}
     )
     return {
-        "task": f"own_federated:task({c.state}, {c.weights}, {c.dropout})",
+        "task": f"own_federated:{task}({c.state}, {c.weights}, {c.dropout})",
         "workers": plain.N,
-        "where": "simulate",
+        "where": c.where,
         "seed": plain.SEED,
         "compute": "float64",
         "participation": c.sampling,
@@ -135,6 +151,12 @@ def written(c, plain):
 @pytest.mark.release_except("FedAvg0", "FedProx0", "FedSGD1", "FedAvg4", "FedSGD4")
 @pytest.mark.parametrize("options", CONFIGS, ids=lambda c: c["algorithm"])
 def test_a_config_equals_the_plain_trainer(lab, plain, monkeypatch, options):
+    compare(lab, plain, monkeypatch, options)
+
+
+@pytest.mark.release_except("SCAFFOLD0", "alone0")
+@pytest.mark.parametrize("options", OWN_MODELS, ids=lambda c: c["algorithm"])
+def test_own_models_equal_those_of_the_plain_trainer(lab, plain, monkeypatch, options):
     compare(lab, plain, monkeypatch, options)
 
 
@@ -188,7 +210,7 @@ def test_fixed_steps_with_resets_equal_the_plain_trainer(
 
 
 def compare(lab, plain, monkeypatch, options):
-    c = SimpleNamespace(**options)
+    c = SimpleNamespace(**{"personal": False, "where": "simulate"} | options)
     config, unit = written(c, plain), "rounds" if c.epochs else "steps"
     if c.is_large:
         monkeypatch.setattr(roles, "_MAX_TABLE_BYTES", 0)
@@ -224,6 +246,14 @@ def compare(lab, plain, monkeypatch, options):
     outputs = ["runs", "rest"] if c.resuming == "resume_from" else ["runs"]
     summaries = [lab.summary("it", output) for output in outputs]
     summary = summaries[-1]
+    if plain.kept(c).any():
+        (done,) = load(lab.folder("it", outputs[-1]))
+        for client, own in enumerate(due.own):
+            model = [done.model(part, client=client) for part in ("params", "state")]
+            found = np.concatenate(jax.tree.leaves(model))
+            np.testing.assert_allclose(found, own[: len(found)], rtol=1e-9, atol=1e-12)
+        spread = due.own[:, : plain.DIM].var(0).sum()
+        assert summary["consensus/distance_sq"] == pytest.approx(spread)
     last = due.losses[-min(10, summary["steps"]) :]
     assert summary["train/loss_last_10"] == pytest.approx(np.mean(last))
     assert sum(x["epochs"] for x in summaries) == pytest.approx(due.epochs)
@@ -231,5 +261,6 @@ def compare(lab, plain, monkeypatch, options):
     if c.algorithm == "own FedNova":  # nothing says how often its lax.cond exchanges
         assert sent == [None, None]
     else:
-        assert sum(x["rounds"] for x in summaries) == pytest.approx(plain.ROUNDS)
+        exchanges = plain.ROUNDS * (c.algorithm != "alone")
+        assert sum(x["rounds"] for x in summaries) == pytest.approx(exchanges)
         np.testing.assert_allclose(sent, plain.links(c) / steps)

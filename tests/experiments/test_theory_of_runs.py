@@ -155,7 +155,13 @@ def assert_within_error(runs):
 
 def test_each_algorithm_is_linear_or_known_not_to_be():
     ours = [name for name in REGISTRY if ":" not in name]
-    assert sorted([*OPTIONS, *_names.NOT_LINEAR]) == sorted(ours)
+    assert sorted([*OPTIONS, *_names.NOT_LINEAR, "local_only"]) == sorted(ours)
+
+
+def test_the_theory_of_the_mean_model_is_not_that_of_own_models(train):
+    (run,) = train({"name": "local_only"})
+    with pytest.raises(ConfigError, match="own models, and the theory predicts their"):
+        run.theory()
 
 
 @pytest.mark.release_except("scaffold")

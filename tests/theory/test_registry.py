@@ -63,6 +63,7 @@ WITHOUT_CLOSED_FORM = {
     "fedasync": {**LOCAL, "proximal": 0.5},
     "fedprox": {**LOCAL, "proximal": 0.5},
     "hierarchical_averaging": {"periods": {2: 2, 4: None}},
+    "local_only": {},
     "marina": {**UNBIASED, "probability": 0.5},
     "overlapped_push": {},
     "quantized_gossip": EXACT,

@@ -1,7 +1,7 @@
 """``bagua-jax export``: write the model of a run, or of islands, to a file."""
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -36,6 +36,8 @@ class ExportCommand:
         Path("model.npz")
     )
     """File to write."""
+    client: str | None = None
+    """The client whose model is written, if each has its own, as with `personal`."""
     version: int | None = None
     """An older version of the islands' model; `bagua-jax watch` lists them."""
     overwrite: bool = False
@@ -74,7 +76,13 @@ def _of_run(command: ExportCommand) -> "tuple[str, Arrays]":
     if command.version is not None:
         raise ConfigError("--version: is for islands; a run gives its last model.")
     run = finished.read(Path(command.store))
-    params, state = run._trained.arrays()
+    title = run.label
+    trained = run._trained
+    if command.client is not None:
+        ids = {str(name): name for name in trained.clients()}
+        trained = replace(trained, client=ids.get(command.client, command.client))
+        title += f" of client {command.client}"
+    params, state = trained.arrays()
     arrays = params | {f"state{path}": x for path, x in state.items()}
     for path, x in arrays.items():
         if jnp.issubdtype(x.dtype, jnp.floating) and x.itemsize < 4:
@@ -83,12 +91,14 @@ def _of_run(command: ExportCommand) -> "tuple[str, Arrays]":
         arrays |= {f"table[{k!r}]": x for k, x in (run._trained.table() or {}).items()}
     except (ConfigError, RunError) as error:
         base.complain(f"warning: the file lacks the table's scaling: {error}", 0)
-    return f"{run.label} after {run.run._unit} {run.summary['steps']:,}", arrays
+    return f"{title} after {run.run._unit} {run.summary['steps']:,}", arrays
 
 
 def _of_islands(command: ExportCommand) -> "tuple[str, Arrays]":
     from bagua_jax.asynchrony._islands.stored import read_stored
 
+    if command.client is not None:
+        raise ConfigError("--client: is for a run; islands have one model.")
     try:
         stored = read_stored(command.store, None, command.version, None, "export")
     except (ValueError, ImportError, FileNotFoundError) as error:

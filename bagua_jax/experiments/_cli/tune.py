@@ -117,7 +117,7 @@ def main(command: TuneCommand) -> int:
         traffic,
     )
     from bagua_jax.experiments._reuse import questions
-    from bagua_jax.experiments._setup import own_fields, own_optimizers
+    from bagua_jax.experiments._setup import own_fields, own_optimizers, personal
     from bagua_jax.experiments._setup.data import inputs
     from bagua_jax.experiments._setup.networks import network_of
     from bagua_jax.experiments._step import devices
@@ -126,6 +126,7 @@ def main(command: TuneCommand) -> int:
     from bagua_jax.network import _rates
 
     devices.prepare_host_devices(dataclasses.replace(config, workers=most, per_node=1))
+    personal.require_one_model(config, "tune")
     config = own_fields.shared(config, "tune")
     for algorithm in config.algorithms if command.target is not None else ():
         own_optimizers.require_equal(algorithm, config)

@@ -102,8 +102,11 @@ def _advise(command: WhatIfCommand) -> int:
     question = _question(command, config)
 
     from bagua_jax.experiments._advice import advice, advice_lines, advice_report
+    from bagua_jax.experiments._setup import personal
     from bagua_jax.experiments._store.folders import write_json
 
+    if config:
+        personal.require_one_model(config, "what-if")
     options = [*advice.OPTIONS, *_options_of(config)]
     if command.loss_from:
         from bagua_jax.experiments._advice import own_losses
@@ -237,7 +240,7 @@ def _survey(command: WhatIfCommand) -> int:
     console.print(
         "*: the fastest of its family, within 0.5 %. All numbers are predictions."
     )
-    if missing := sorted(set(map(survey.label, survey.SURVEY)) - set(found.labels)):
+    if missing := sorted({*map(survey.label, survey.OF_ONE_MODEL)} - {*found.labels}):
         console.print(
             f"Not counted yet: {', '.join(missing)}. Count with python -m "
             "bagua_jax.experiments._advice.reproduce.counts NAME"

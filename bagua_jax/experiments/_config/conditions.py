@@ -1,8 +1,11 @@
 """The settings that all runs share. The docstring is also the help of their flags."""
 
 import functools
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated, Literal
+
+from tyro.constructors import PrimitiveConstructorSpec
 
 from bagua_jax.experiments._config import participation as _participation
 from bagua_jax.experiments._config import paths
@@ -30,6 +33,13 @@ _MAX_CLIENTS = 100_000
 _MAX_WORKERS = 4_096  # in one round: n fully connected workers send n^2 messages
 
 _later = functools.partial(setting, optional=True, kw_only=True)
+_PARTS = PrimitiveConstructorSpec(
+    nargs=1,
+    metavar="PART,PART,...",
+    instance_from_str=lambda words: None if words[0] == "None" else words[0],
+    is_instance=lambda value: isinstance(value, str | None),
+    str_from_instance=lambda value: [str(value)],
+)
 
 
 @dataclass(frozen=True)
@@ -94,6 +104,9 @@ class Conditions:
         client_optimizer: Whether a worker's optimizer starts anew in each round, of
             `local_epochs` or of the algorithm's `local_steps`. Its schedule goes on.
             The default is `reset` with `local_epochs`, and otherwise `keep`.
+        personal: Parameters that stay with their client, by parts of their paths, such
+            as `head` or `head,BatchNorm`. The clients' own models are then scored. See
+            docs/federated.md.
         batch_size: Samples per worker and batch; `full` takes all that a worker has.
         global_batch_size: Samples of all workers in one step, instead of `batch_size`.
             It must be a multiple of `accumulate` times the workers of a round.
@@ -154,6 +167,9 @@ class Conditions:
     client_optimizer: Literal["reset", "keep"] | None = _later(
         None, identifies="if set"
     )
+    personal: Annotated[str | Sequence[str] | None, _PARTS] = _later(
+        None, identifies="if set", per_entry=True
+    )
     batch_size: int | Literal["full"] = setting(
         Default(32), COUNT, identifies=True, tuned=True, per_entry=True
     )
@@ -201,6 +217,7 @@ class Conditions:
             check_value(getattr(self, name), type_hints(Conditions)[name], name)
         _sharding.read(self.sharding)
         self._read_times()
+        self._read_personal()
         in_seconds = {"eval_every": (1e-9, MAX_FLOAT)} if self.seconds else {}
         require_ranges(self, ranges(Conditions) | in_seconds)
         if self.batch_size == "full" and self.accumulate > 1:
@@ -250,6 +267,19 @@ class Conditions:
             batch = duration(str(self.step_seconds), "step_seconds")
             text = f"{batch.shift}+{batch.scale}"
             vars(self)["step_seconds"] = text if batch.scale else batch.shift
+
+    def _read_personal(self) -> None:
+        """Give a list of parts one spelling: a text with commas."""
+        if (written := self.personal) is None:
+            return
+        texts = written if isinstance(written, list | tuple) else [written]
+        text = ",".join(check_value(x, str, "personal") for x in texts)
+        if not (parts := {part.strip() for part in text.split(",")} - {""}):
+            raise ConfigError(
+                f"personal: {quote(written)} selects nothing. Write a part of a "
+                "parameter's path, such as head, or remove the field."
+            )
+        vars(self)["personal"] = ",".join(sorted(parts))
 
     def _check_clients(self) -> None:
         if self.taking > _MAX_WORKERS:
@@ -312,7 +342,13 @@ class Conditions:
     @property
     def _needs_server(self) -> bool:
         """Whether the config is defined only for a server's clients."""
-        return self.is_sampled or self._is_by_rounds or self._is_by_size
+        has_clients = self.is_sampled or self._is_by_rounds or self._is_by_size
+        return has_clients or self.personal is not None
+
+    @property
+    def _personal_parts(self) -> list[str]:
+        """The parts of paths that ``personal`` lists."""
+        return str(self.personal).split(",") if self.personal else []
 
     @property
     def _is_by_rounds(self) -> bool:

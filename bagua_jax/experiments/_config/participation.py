@@ -46,6 +46,8 @@ def field_of(config: Any) -> str:
         return "local_epochs"
     if getattr(config, "_buffer", None):
         return "wait"
+    if config.personal:
+        return "personal"
     return "weighting" if config.participation is None else "participation"
 
 
@@ -56,9 +58,14 @@ def require_everyone(config: Any, command: str) -> None:
             "step_seconds: works only with `bagua-jax run` and `sweep`; "
             f"`{command}` has no simulated clock. Remove the field."
         )
-    if config._needs_server:
+    # A custom algorithm may have an argument of this name.
+    is_personal = any(
+        x.arguments.get("personal") and ":" not in x.name for x in config.algorithms
+    )
+    if config._needs_server or is_personal:
+        field = "personal" if is_personal else field_of(config)
         raise ConfigError(
-            f"{field_of(config)}: works only with `bagua-jax run` and `sweep`; "
+            f"{field}: works only with `bagua-jax run` and `sweep`; "
             f"`{command}` is about fixed workers, which all take part in "
             "every step. Remove the field."
         )
@@ -98,6 +105,12 @@ def require_suitable(run: Any, entry: Any, period: int) -> None:
     field = field_of(run)
     if entry.sampling is None:
         _refuse_sampling(field, name, entry)
+    if run.personal and (entry.is_optimizer or not entry.own_params):
+        raise ConfigError(
+            f"personal: {name} does not exchange models after the config's optimizer, "
+            "so nothing would train a client's own parameters. Write personal only in "
+            f"entries such as {_WITH_EPOCHS}."
+        )
     has_rounds = period > 1 or run.local_epochs
     reasons = dict.fromkeys(entry.sampling.unless, "needs every worker in every round")
     if has_rounds:

@@ -19,7 +19,7 @@ from bagua_jax.experiments._costs import (
     server,
     timetable,
 )
-from bagua_jax.experiments._setup import building, catalog, round_length
+from bagua_jax.experiments._setup import building, catalog, personal, round_length
 from bagua_jax.experiments._setup import server as _server
 from bagua_jax.experiments._setup.data import split_seed
 from bagua_jax.experiments._setup.data.feed import Feed
@@ -142,7 +142,8 @@ class Costs:
     ) -> dict[str, Any]:
         """Count the algorithm's own messages; ``run`` is without its ancestors."""
         cohort = self._parts.of_cohort
-        sent = wire_facts(text, run.algorithm.arguments, cohort.shapes)
+        shapes = personal.exchanged(run, cohort.shapes)
+        sent = wire_facts(text, run.algorithm.arguments, shapes)
         if sent:  # a resumed run has only the rest of the warm-up
             earlier = self.run.steps - run.steps
             sent["warmup_steps"] = max(0, sent["warmup_steps"] - earlier)

@@ -17,7 +17,7 @@ from bagua_jax._internal import warning
 from bagua_jax._internal.local_steps import Briefing
 from bagua_jax.experiments._config import Run, names
 from bagua_jax.experiments._digests import caches
-from bagua_jax.experiments._setup import building, catalog
+from bagua_jax.experiments._setup import building, catalog, personal
 from bagua_jax.experiments._step import scalars
 from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments.config.messages import describe_exception
@@ -212,7 +212,7 @@ def shared_trace(parts: RunParts) -> "Trace":
         if place[0] == "algorithm" and not any(name in place for name in free)
     }
     shapes = jax.tree.flatten(_shapes(parts.shapes))
-    key = entry.factory, repr((options, run.shape, shapes, layers))
+    key = entry.factory, repr((options, run.shape, shapes, layers, run.personal))
     known: dict[Any, Trace] = caches.command().cost_traces
     if key not in known:
         known[key] = Trace(parts)
@@ -244,7 +244,8 @@ class Trace:
             self.jaxpr = jax.make_jaxpr(mapped)(_shapes(params))
         self.axes = dict(zip(workers.axes, workers.shape, strict=True))
         self.numbers = _numbers(run)
-        self._size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(params))
+        sent = jax.tree.leaves(personal.exchanged(run, params))
+        self._size = sum(x.size * x.dtype.itemsize for x in sent)
 
     @functools.cached_property
     def stated(self) -> list[_Step]:

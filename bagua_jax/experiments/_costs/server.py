@@ -8,8 +8,7 @@ from bagua_jax.experiments._costs import timetable
 from bagua_jax.experiments._setup.data import cohorts
 from bagua_jax.experiments._step.federated.moved import Moved, moved_fields
 from bagua_jax.experiments._step.federated.parts import size_of
-from bagua_jax.experiments._step.federated.roles import Roles
-from bagua_jax.experiments._step.step import model_state
+from bagua_jax.experiments._step.federated.roles import Role, Roles
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.wire._links import Parts
 
@@ -27,8 +26,8 @@ def of_population(run: Run, facts: dict[str, Any]) -> dict[str, Any]:
 
 
 def state_bytes(roles: Roles) -> float:
-    """Return the size of the model's state, which takes both links in each round."""
-    return size_of(model_state(roles.shapes))
+    """Return the size of the model's averaged state; it takes both links in a round."""
+    return size_of(roles.having(Role.AVERAGED, roles.shapes))
 
 
 def links(roles: Roles, task: Task, messages: dict[str, Any]) -> dict[str, Any]:
@@ -71,7 +70,7 @@ def links(roles: Roles, task: Task, messages: dict[str, Any]) -> dict[str, Any]:
 
 def _downlink(roles: Roles, messages: Parts, moved: Moved) -> Parts:
     """Return what a returning client gets, given the messages of one round."""
-    model = size_of(roles.shapes.params)
+    model = size_of(roles.server_params)
     whole = {"the model": model} | (moved.down if moved.follow_messages else {})
     sent = sum(messages.values())
     missed = cohorts.catching_up(roles.run, sent, sum(whole.values()))

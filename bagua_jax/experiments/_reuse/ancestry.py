@@ -30,7 +30,7 @@ from bagua_jax._internal.old_versions import factors, layouts
 from bagua_jax._internal.old_versions.runs import checkpoints, documents
 from bagua_jax.experiments._config import Run, keywords, paths
 from bagua_jax.experiments._reuse import inherited, sources
-from bagua_jax.experiments._setup import building, catalog, optimizers, server
+from bagua_jax.experiments._setup import building, catalog, optimizers, personal, server
 from bagua_jax.experiments._setup.data import inputs, split_seed
 from bagua_jax.experiments._step import devices, float64
 from bagua_jax.experiments._step.federated import (
@@ -587,6 +587,11 @@ def find(run: Run) -> Ancestor:
             )
     if run.resume_from:
         require_same_rounds(own, run, folder)
+    elif own.workers > 1 and personal.has_own_models(own):
+        raise ConfigError(
+            f"start_from: each client of {folder} has its own model, so there is none "
+            "for all to start from. To train these clients further, use --resume-from."
+        )
     try:
         return Ancestor(folder, own, *checkpoint.newest(folder / "checkpoints"))
     except RunError as error:

@@ -25,7 +25,7 @@ from bagua_jax._internal.system.own_code import is_installed
 from bagua_jax.experiments._config import Run, names, own_code
 from bagua_jax.experiments._costs import clock
 from bagua_jax.experiments._digests import caches
-from bagua_jax.experiments._setup import building, catalog, server
+from bagua_jax.experiments._setup import building, catalog, personal, server
 from bagua_jax.experiments._setup.data import precision
 from bagua_jax.experiments._step import federated, float64, gradients, stepping
 from bagua_jax.experiments._step.run_parts import RunParts
@@ -195,6 +195,8 @@ def _of_method(
         run = dataclasses.replace(run, on_nan="stop")
     entry = catalog.entry(run.algorithm.name)
     declared: list[object] = [entry.placement, _layout(inputs.facts)]
+    if personal.leaves_whole_models(run.algorithm.name):  # other models are scored
+        declared.append("own models")
     if run.resume_from:
         declared.append(entry._declared.scaled_by_rate)
     parts = RunParts(run, task)
@@ -220,7 +222,7 @@ def _of_method(
 
     params = jax.eval_shape(task.init, jax.random.key(0))
     if (facts := inputs.facts) and facts.job:
-        job = facts.job._replace(lag=params)
+        job = facts.job._replace(lag=personal.exchanged(run, params))
         inputs = inputs._replace(facts=facts._replace(job=job))
     numbers = [_ANY[name] for _, name in places]
     digest, (state, _) = _digest(run, whole, (numbers, params, inputs), declared)

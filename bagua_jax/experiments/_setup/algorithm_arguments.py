@@ -40,6 +40,7 @@ from bagua_jax.experiments._setup import (
     argument_kinds,
     formulas,
     own_optimizers,
+    personal,
     resetting,
 )
 from bagua_jax.experiments._setup.lookup import entry, parameters, uses_optimizer
@@ -78,6 +79,8 @@ def resolve_algorithm(algorithm: AlgorithmConfig, config: _Config) -> AlgorithmC
         if config.local_epochs:
             participation.require_rounds(algorithm, method, known, given)
             given = {**given, method._declared.round_steps: 1}  # one recorded step
+        if personal.leaves_whole_models(algorithm.name):
+            personal.require_round_length(algorithm, config, known.keys() - given)
         if config._resets_in_steps:
             resetting.require_rounds(algorithm, known, given, wait)
         for name, parameter in known.items():

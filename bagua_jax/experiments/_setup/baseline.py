@@ -19,6 +19,7 @@ from bagua_jax.experiments.config.messages import ConfigError
 def of(algorithm: AlgorithmConfig, config: ExperimentConfig) -> ExperimentConfig:
     """Return the config in which one worker trains with an algorithm."""
     fields: dict[str, Any] = {"workers": 1, "per_node": 1, "placement": ""}
+    fields["personal"] = None
     try:
         participation.read(config.participation, 1)
     except ConfigError:

@@ -36,6 +36,7 @@ from bagua_jax.experiments._setup import (
     method_faults,
     optimizers,
     pacing,
+    personal,
     resetting,
     round_length,
 )
@@ -89,7 +90,9 @@ def chain_of(run: Run, layers: stacking.Names | None = None) -> chain.Chain:
         inner = pacing.on_true_model(inner)
     if corrects := known._declared._corrects:
         options = evaluate(run)[0].algorithm.arguments
-        return chain.Chain(run, "weight", inner, functools.partial(corrects, options))
+        correct = functools.partial(corrects, options)
+        correct = personal.hidden_from_correction(correct, run)
+        return chain.Chain(run, "weight", inner, correct)
     return chain.Chain(run, known.placement, inner)
 
 

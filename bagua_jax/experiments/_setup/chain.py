@@ -20,6 +20,7 @@ from bagua_jax._internal.local_steps import ClientFacts, true_model
 from bagua_jax.algorithms import _around
 from bagua_jax.entries import Placement
 from bagua_jax.experiments._config import ConfigError, Run, names
+from bagua_jax.experiments._setup import personal
 
 
 @dataclasses.dataclass(frozen=True)
@@ -75,6 +76,7 @@ class Chain:
         tx = accepting(algorithm)
         if names.is_own(self.run.algorithm.name):
             tx = gathered.with_true_types(tx)
+        tx = personal.hidden_from(tx, self.run)
         norm = self.run.clip_after
         if self.placement == "gradient":
             after = () if norm is None else (optax.clip_by_global_norm(norm),)

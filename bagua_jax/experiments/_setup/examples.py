@@ -19,6 +19,7 @@ SPECIAL_CASES: Mapping[str, str] = {
     **dict.fromkeys(("fedavg", "fedavgm", "fedadam", "fedyogi"), "diloco"),
     "fedbuff": "diloco",  # this and the next, if no client is late
     "fedasync": "fedprox",
+    "local_only": "local_sgd",  # if its first exchange never comes
 }
 """Names for settings of a general algorithm, whose tests and studies cover them."""
 
@@ -305,6 +306,7 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
             invariant=_MEAN_KEPT,
         ),
     ),
+    "local_only": (Example({}, invariant=_MEAN_KEPT),),
     "hierarchical_averaging": (
         Example(
             {"periods": {4: 4, 16: None}},

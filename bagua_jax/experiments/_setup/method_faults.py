@@ -1,7 +1,7 @@
 """Find the fault of a custom method, if JAX fails only after the method has returned.
 
-Such an error has no line of the user's, so the field at fault is named instead. Nothing
-here runs unless a run has failed already.
+Such an error has no line of the user's, so the field at fault is named instead. One of
+JAX's own assertions is explained too. Nothing here runs unless a run has failed.
 """
 
 import contextlib
@@ -15,7 +15,10 @@ import optax
 from bagua_jax._internal import replication, structures
 from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs import gathered
-from bagua_jax._internal.jaxprs.collectives import exchanges_on_own_condition
+from bagua_jax._internal.jaxprs.collectives import (
+    exchanges_on_own_condition,
+    exchanges_over_all,
+)
 from bagua_jax._internal.system.own_code import last_own_frame
 from bagua_jax.experiments._config import names
 from bagua_jax.experiments._config.experiment import Run
@@ -36,6 +39,8 @@ def find(
         make: ``(run, axis_name) ->`` its algorithm.
         model: returns the shapes of the task's parameters.
     """
+    if isinstance(error, AssertionError) and names.is_own(run.algorithm.name):
+        return _of_two_axes(run, error, make, model)
     is_of_types = isinstance(error, TypeError | ValueError)
     if not is_of_types or not names.is_own(run.algorithm.name) or last_own_frame(error):
         return ""
@@ -49,6 +54,37 @@ def find(
     with contextlib.suppress(Exception), warnings.catch_warnings(action="ignore"):
         Workers.simulate(min(run.peers, run.taking), _AXIS).specs(probe, model())
     return next(iter(found), "")
+
+
+def _of_two_axes(
+    run: Run, error: Exception, make: Callable[..., Any], model: Callable[[], Any]
+) -> str:
+    """Explain that ``vmap`` cannot gather, scatter or permute over two axes at once."""
+    line = last_own_frame(error)
+    if run.per_node == 1 or line is None:
+        return ""
+    workers = Workers.simulate(run.shape)
+
+    def step(params):
+        tx = accepting(make(run, workers.axis_name))
+        return tx.update(params, tx.init(params), params, **extra_args(lambda x: x))
+
+    sizes = [*zip(workers.axes, workers.shape, strict=True)]
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            traced = jax.make_jaxpr(step, axis_env=sizes)(model())
+    except Exception:  # the method fails without vmap too
+        return ""
+    if not exchanges_over_all(traced.jaxpr, workers.axes):
+        return ""
+    return (
+        f"with per_node, axis_name is the pair {workers.axes}. JAX cannot simulate a "
+        f"gather, scatter or permutation over both axes at once ({line.filename}, line "
+        f"{line.lineno}). Take one axis after the other: `for axis in "
+        "jax.tree.leaves(axis_name)[::-1]: rows = lax.all_gather(rows, axis, "
+        "tiled=True)`, from rows = x[None]. Or give each worker a device, with where: "
+        "devices."
+    )
 
 
 def _in_one_step(

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from bagua_jax._internal.in_optax import taking_back
 from bagua_jax.experiments._config import ConfigError, Run, names
 from bagua_jax.experiments._config.waiting import NEVER
-from bagua_jax.experiments._setup import building, round_length
+from bagua_jax.experiments._setup import building, personal, round_length
 from bagua_jax.experiments._setup.lookup import entry
 
 _VECTOR = jax.ShapeDtypeStruct((2,), jnp.float32)
@@ -18,6 +18,8 @@ def refuse(run: Run) -> None:
     """Refuse an optimizer that computes the model from a copy that nothing moves."""
     known = entry(run.algorithm.name)
     if known.is_optimizer or not known.own_params or run.workers == 1:
+        return
+    if personal.leaves_whole_models(run.algorithm.name):
         return
     # Such an algorithm has exchanged the whole model when the next round begins.
     has_rounds = round_length.argument(known) in run.algorithm.arguments

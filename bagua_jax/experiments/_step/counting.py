@@ -20,7 +20,7 @@ from bagua_jax._internal import warning
 from bagua_jax._internal.compiling import optimized_text
 from bagua_jax._internal.workarounds import late_devices
 from bagua_jax.experiments._config import own_code
-from bagua_jax.experiments._setup import building, catalog, server
+from bagua_jax.experiments._setup import building, catalog, personal, server
 from bagua_jax.experiments._step import scalars
 from bagua_jax.experiments._step.devices import MAX_HOST_DEVICES
 from bagua_jax.experiments._step.run_parts import RunParts
@@ -110,7 +110,11 @@ def _lower(parts: RunParts, workers: Workers) -> jax.stages.Lowered:
 
     def with_model_state(state, batch, is_last):
         state, report = step(state, batch)
-        sent = jax.tree.leaves(model_state(state)) if server.has_server(run) else []
+        sent = model_state(state) if server.has_server(run) else None
+        if sent is not None and personal.has_own_models(run):
+            _, is_kept = personal.kept(run, parts.task)
+            sent = jax.tree.map(lambda kept, x: None if kept else x, is_kept, sent)
+        sent = jax.tree.leaves(sent)
         sent = [x for x in sent if jnp.issubdtype(x.dtype, jnp.floating)]
         return (
             state,

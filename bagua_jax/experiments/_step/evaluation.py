@@ -3,7 +3,7 @@
 import functools
 import math
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -146,38 +146,18 @@ def measure(
         if _stays_on_devices():  # for small models this takes longer than `judge`
             params, state = jax.device_put((params, state), jax.local_devices()[0])
         found = judge(params, test) if state is None else judge(params, test, state)
-        if not found:
-            raise RunError(
-                "the task's evaluate must return at least one number; got none."
-            )
-        return found
-
-    def read(found):
-        numbers = {k: float(np.asarray(x)) for k, x in found.items() if k != _SCORES}
-        numbers |= _scores.of_classes(found.get(_SCORES, _scores.Scores()))
-        return {f"eval/{name}": value for name, value in numbers.items()}
+        return split(found)
 
     state_mean, _, are_equal = _reduced(state)
     mean, distance, are_params_equal = (
         _reduced(params) if stacked else (params, 0, True)
     )
-    of_mean = begin(mean, state_mean)
-    each = [read(of_mean)]
-    metrics: dict[str, Any] = dict(each[0])
-    if by_client and _SCORES in of_mean:
-        extremes = by_client.extremes(of_mean[_SCORES])
-        metrics |= {f"eval/{name}": value for name, value in extremes.items()}
-    has_blown_up = is_rising and loss > _SMALL_LOSS and "eval/loss" not in metrics
-    undefined = [
-        name
-        for name, value in metrics.items()
-        if name != "eval/loss"
-        and not has_blown_up
-        and (math.isnan(value) or (math.isinf(value) and not is_rising))
-    ]
-    leaves = jax.tree.leaves((mean, state_mean))
-    if undefined and all(np.isfinite(x).all() for x in leaves):
-        metrics |= dict.fromkeys(undefined)
+    means, scores = begin(mean, state_mean)
+    each = [numbers(means, scores)]
+    metrics = each[0] | (of_clients(by_client, scores) if by_client else {})
+    metrics = without_undefined(
+        metrics, (mean, state_mean), is_rising=is_rising, loss=loss
+    )
     own = params if stacked else None, state
     rows = max(map(len, jax.tree.leaves(own)), default=1)
     if each_worker and (stacked or rows > 1):
@@ -187,16 +167,61 @@ def measure(
             arrays = jax.tree.leaves((params, state, test))
             if sum(getattr(x, "nbytes", math.inf) for x in arrays) <= _QUEUED_BYTES:
                 begun = [*begun]
-            each = [*map(read, begun)]
-        for name in each[0]:
-            # A worker's precision is 0/0 if its model predicts no positives.
-            values = [x[name] for x in each if math.isfinite(x[name])]
-            if not values:
-                continue
+            each = [numbers(*result) for result in begun]
+        metrics |= of_workers(each)
+    return metrics | {"consensus/distance_sq": distance} if stacked else metrics
+
+
+def split(judged: dict) -> tuple[dict[str, Any], _scores.Scores]:
+    """Separate a judge's metrics from its scores; raise ``RunError`` without any."""
+    if not judged:
+        raise RunError("the task's evaluate must return at least one number; got none.")
+    means = {name: x for name, x in judged.items() if name != _SCORES}
+    return means, judged.get(_SCORES, _scores.Scores())
+
+
+def numbers(means: Mapping[str, Any], scores: _scores.Scores) -> dict[str, float]:
+    """Wait for the metrics of an evaluation, and add those of its classes."""
+    values = {name: float(np.asarray(x)) for name, x in means.items()}
+    values |= _scores.of_classes(scores)
+    return {f"eval/{name}": value for name, value in values.items()}
+
+
+def of_clients(by_client: _scores.ByClient, scores: _scores.Scores) -> dict[str, float]:
+    """Return the metrics of the worst clients."""
+    return {f"eval/{name}": x for name, x in by_client.extremes(scores).items()}
+
+
+def of_workers(each: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """Return the least, the largest and the mean value of the workers' metrics."""
+    metrics = {}
+    for name in each[0]:
+        # A worker's precision is 0/0 if its model predicts no positives.
+        if values := [x[name] for x in each if math.isfinite(x[name])]:
             metrics[f"{name}_worker_min"] = min(values)
             metrics[f"{name}_worker_max"] = max(values)
             metrics[f"{name}_worker_mean"] = sum(values) / len(values)
-    return metrics | {"consensus/distance_sq": distance} if stacked else metrics
+    return metrics
+
+
+def without_undefined(
+    metrics: dict[str, float], model: Any, *, is_rising: bool, loss: float
+) -> dict[str, Any]:
+    """Put ``None`` for the metrics of a finite model that are undefined, as 0/0 is.
+
+    ``is_rising`` and ``loss`` are as in :func:`measure`.
+    """
+    has_blown_up = is_rising and loss > _SMALL_LOSS and "eval/loss" not in metrics
+    undefined = [
+        name
+        for name, value in metrics.items()
+        if name != "eval/loss"
+        and not has_blown_up
+        and (math.isnan(value) or (math.isinf(value) and not is_rising))
+    ]
+    if undefined and all(np.isfinite(x).all() for x in jax.tree.leaves(model)):
+        return metrics | dict.fromkeys(undefined)
+    return metrics
 
 
 def require_finite(metrics: dict[str, Any]) -> dict[str, Any]:

@@ -7,11 +7,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from bagua_jax._internal import jaxprs
 from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.local_steps import Briefing, ClientFacts
 from bagua_jax.experiments._config import ConfigError, Run, names
 from bagua_jax.experiments._digests import caches
-from bagua_jax.experiments._setup import building, catalog
+from bagua_jax.experiments._setup import building, catalog, personal
 from bagua_jax.experiments._step import float64
 from bagua_jax.experiments.tasks import Task
 
@@ -27,12 +28,14 @@ class Needs:
         full_gradient: whether it calls ``full_gradient_fn``.
         reads: the facts that it reads from ``client``, such as "size".
         records: the names of the numbers that it records.
+        is_silent: whether it has no collective, so that no weight can matter.
     """
 
     gradient: bool = False
     full_gradient: bool = False
     reads: frozenset[str] = frozenset()
     records: tuple[str, ...] = ()
+    is_silent: bool = False
 
 
 def needs_of(run: Run, task: Task) -> Needs:
@@ -45,7 +48,8 @@ def needs_of(run: Run, task: Task) -> Needs:
         return Needs()  # a step has all that ours need, and a trace takes time
     options = {**run.algorithm.arguments, "seed": None}
     factory = catalog.entry(run.algorithm.name).factory
-    key = factory, task.init, repr(options), run.shape, run.taking, run._is_by_size
+    clients = run.shape, run.taking, run._is_by_size, run.personal
+    key = factory, task.init, repr(options), clients
     known: dict[tuple, Needs] = caches.command().needs
     if key not in known:
         with warnings.catch_warnings(action="ignore"):  # the run shows them
@@ -87,9 +91,10 @@ def _trace(run: Run, task: Task) -> Needs:
         extra = extra_args(gradient("batch"), gradient("full"))
         tx.update(params, tx.init(params), params, briefing=briefing, **extra)
 
-    shapes = model_shapes(run, task)
+    shapes = personal.exchanged(run, model_shapes(run, task))
+    trace = jax.make_jaxpr(step, axis_env=[(AXIS, min(run.peers, run.taking))])
     try:
-        jax.make_jaxpr(step, axis_env=[(AXIS, min(run.peers, run.taking))])(shapes)
+        traced = trace(shapes)
     except Exception as error:
         raise building.refusal(run, error) from error
     constant = set() if run._is_by_size else {"weight"}
@@ -98,4 +103,5 @@ def _trace(run: Run, task: Task) -> Needs:
         full_gradient="full" in calls,
         reads=frozenset(briefing.reads - constant),
         records=tuple(sorted(briefing.numbers)),
+        is_silent=not jaxprs.exchanges(traced.jaxpr, [AXIS]),
     )

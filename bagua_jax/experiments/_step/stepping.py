@@ -115,6 +115,7 @@ class Source(NamedTuple):
 
     def _needed_facts(self, step: int) -> ClientFacts | None:
         is_read = self.needs.reads or self.needs.records or self.run.algorithm._wait
+        is_read = is_read or (self.run._is_by_size and not self.run._is_by_rounds)
         return self.facts(step) if is_read else None
 
     @property

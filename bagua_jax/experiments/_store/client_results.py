@@ -1,10 +1,19 @@
-"""``clients.json``: the final model's result on each client's own test samples."""
+"""The final results by client, and the workers that have the clients' own models.
+
+``clients.json`` has the result on each client's own test samples. If clients have their
+own models, ``holders.json`` names the worker of each.
+"""
+
+from collections.abc import Mapping
 
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._store import integrity
+from bagua_jax.experiments.config.messages import AGAIN, RunError
+from bagua_jax.experiments.tasks._owners import Name
 from bagua_jax.experiments.tasks._scores import ByClient
 
 _FILE = "clients.json"
+_HOLDERS = "holders.json"
 
 Results = dict[str | int | float, float | None]
 
@@ -21,3 +30,17 @@ def read(run: Run) -> dict[str, Results]:
     columns = dict(stored.value) if stored else {}
     clients = columns.pop("clients", [])
     return {name: dict(zip(clients, x, strict=True)) for name, x in columns.items()}
+
+
+def record_holders(run: Run, holders: Mapping[Name, int]) -> None:
+    """Store each client's worker; it is negative for a client without training rows."""
+    columns = {"clients": [*holders], "workers": [*holders.values()]}
+    integrity.write_document(run.folder / _HOLDERS, columns, run.key)
+
+
+def read_holders(run: Run) -> dict[Name, int]:
+    """Return the argument of :func:`record_holders`; ``RunError`` if it is damaged."""
+    stored = integrity.read_document(run.folder / _HOLDERS, run.key)
+    if stored is None:
+        raise RunError(f"{run.folder / _HOLDERS} is missing. {AGAIN}")
+    return dict(zip(stored.value["clients"], stored.value["workers"], strict=True))

@@ -103,6 +103,9 @@ IS_OPTIMIZER = "is_optimizer"
 UNEQUAL_CLASSES = "has_unequal_classes"
 """A summary has this key if its balanced accuracy says more than its accuracy."""
 
+OWN_MODELS = "own_models"
+"""A summary has this key if its results are those of the clients' own models."""
+
 _STAMP_REGEX = re.compile(
     r"# bagua-jax (\S+), format (\d+), run (\w+)\r?$", re.MULTILINE
 )

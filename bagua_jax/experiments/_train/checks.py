@@ -18,10 +18,16 @@ from bagua_jax.experiments._costs import recorded
 from bagua_jax.experiments._costs.clock import idle_settings as clock_doubts
 from bagua_jax.experiments._costs.counted import Costs
 from bagua_jax.experiments._costs.links import in_words
-from bagua_jax.experiments._setup import building, catalog, server
+from bagua_jax.experiments._setup import building, catalog, personal, server
 from bagua_jax.experiments._setup.data import inputs
 from bagua_jax.experiments._setup.data.feed import Feed, feed
-from bagua_jax.experiments._step import background, federated, float64, gradients
+from bagua_jax.experiments._step import (
+    background,
+    federated,
+    float64,
+    gradients,
+    own_models,
+)
 from bagua_jax.experiments._step.needs import needs_of, require_no_facts
 from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.step import takes_local_steps
@@ -68,6 +74,9 @@ def try_out(
         for run in runs:
             with noted:
                 _check_method(run, task, own, say)
+                own_models.scorer_of(run, task, own, data)
+                if run.personal:
+                    say(f"{run.label}: {personal.describe(run, task)}")
     for run in runs:
         if task.weight and takes_local_steps(run):
             say(
@@ -176,6 +185,7 @@ def _has_clients(run: Run) -> bool:
     return (
         server.has_server(run)
         or run._resets_optimizer
+        or personal.has_own_models(run)
         or sharding.read(run.sharding)[0] not in sharding.EQUAL
     )
 

@@ -18,7 +18,7 @@ from bagua_jax.experiments._config.timeline import SECONDS
 from bagua_jax.experiments._jobs import recovery, slurm
 from bagua_jax.experiments._jobs.supervise import beat
 from bagua_jax.experiments._reuse import ancestry
-from bagua_jax.experiments._step import evaluation, reports, stepping
+from bagua_jax.experiments._step import evaluation, own_models, reports, stepping
 from bagua_jax.experiments._step.federated import Population
 from bagua_jax.experiments._step.program import Program
 from bagua_jax.experiments._step.run_parts import RunParts
@@ -104,9 +104,12 @@ class Member:
         self._marks: dict[str, Mark] = {}
         self._undefined: set[str] = set()
         self._by_client = ByClient(clients_of(data))
+        self._scorer = own_models.scorer_of(run, task, self.source.feed, data)
         self._tracker_error: Exception | None = None
         if processes.is_first():
             encodings.record(run, data)
+            if self._scorer:
+                client_results.record_holders(run, self._scorer.holders.by_name())
 
     @property
     def _checkpoint_folder(self) -> Path:
@@ -133,6 +136,8 @@ class Member:
         clients = self.population
         if clients:
             clients.begin(state)
+        elif self._scorer:
+            self._scorer.begin(self._model(state))
         start, state, self._marks = checkpoint.restore(
             self._checkpoint_folder,
             state,
@@ -231,26 +236,31 @@ class Member:
             params = evaluation.judged_params(state.cohort)
         return params, model
 
+    def _measure(self, state: Any) -> Callable[..., dict[str, Any]]:
+        """Bind the evaluation to the one model of a state, or to its clients' own."""
+        test = self.data.test
+        if scorer := self._scorer:
+            if self.population:
+                models = self.population.own_models(state)
+            else:
+                models = scorer.of_workers(self._model(state))
+            return functools.partial(scorer.measure, self._judge, models, test)
+        params, model = self._model(state)
+        arguments = self._judge, params, test, model
+        stacked = self._program.stacked
+        return functools.partial(evaluation.measure, *arguments, stacked=stacked)
+
     def _evaluate(self, state: Any, loss: float = 0.0) -> dict[str, float | None]:
         """Test the model of a state; raise ``Diverged`` if it is not finite.
 
         ``loss`` is the latest training loss.
         """
-        params, model = self._model(state)
-        is_rising = loss > _RISING_RATIO * abs(self._first_loss or 0)
-        # A server has the only model.
-        each_worker = self.run.eval_workers and self.population is None
-        options = {"stacked": self._program.stacked, "each_worker": each_worker}
         with self._timed("evaluation"):
-            found = evaluation.measure(
-                self._judge,
-                params,
-                self.data.test,
-                model,
-                is_rising=is_rising,
+            found = self._measure(state)(
+                each_worker=self.run.eval_workers and self.population is None,
+                is_rising=loss > _RISING_RATIO * abs(self._first_loss or 0),
                 loss=loss,
                 by_client=self._by_client,
-                **options,
             )
         try:
             evaluation.require_finite(found)
@@ -441,6 +451,7 @@ class Member:
             self.population,
             self._journals,
             self.grid,
+            self._scorer and self._scorer.holders,
             diverged=diverged,
         )
 

@@ -14,6 +14,7 @@ from bagua_jax.experiments._costs.counted import Costs
 from bagua_jax.experiments._reuse import ancestry
 from bagua_jax.experiments._setup import building, catalog
 from bagua_jax.experiments._step.federated import Population
+from bagua_jax.experiments._step.own_models import Holders
 from bagua_jax.experiments._step.program import Program
 from bagua_jax.experiments._step.reports import OF_METHOD
 from bagua_jax.experiments._step.run_parts import RunParts
@@ -23,6 +24,7 @@ from bagua_jax.experiments._store import series
 from bagua_jax.experiments._store.folders import (
     IS_OPTIMIZER,
     METRICS,
+    OWN_MODELS,
     TIMING,
     UNEQUAL_CLASSES,
 )
@@ -43,6 +45,7 @@ def summarize(
     population: Population | None,
     journals: Mapping[str, Journal],
     grid: Grid,
+    holders: Holders | None,
     *,
     diverged: bool,
 ) -> tuple[dict[str, Any], dict[str, Mark]]:
@@ -76,6 +79,7 @@ def summarize(
         **({"better": task.better} if task.better else {}),
         **({IS_OPTIMIZER: True} if _is_own_optimizer(run) else {}),
         **of_classes(final, source.feed.train),
+        **_of_own_models(holders, population),
         "diverged": diverged,
         "train/loss_last_10": sum(losses) / len(losses) if losses else None,
         **final,
@@ -94,6 +98,16 @@ def of_classes(final: Mapping[str, Any], train: Any) -> dict[str, bool]:
     if "eval/balanced_accuracy" not in final or not isinstance(labels, np.ndarray):
         return {}
     return {UNEQUAL_CLASSES: True} if _scores.are_unequal(labels) else {}
+
+
+def _of_own_models(
+    holders: Holders | None, population: Population | None
+) -> dict[str, Any]:
+    """Say how the clients' own models were scored, and which of them are untrained."""
+    if holders is None:
+        return {}
+    store = population and population.store
+    return {OWN_MODELS: holders.summary(store.clients if store else holders.workers)}
 
 
 def _is_own_optimizer(run: Run) -> bool:

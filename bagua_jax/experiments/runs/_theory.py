@@ -21,6 +21,7 @@ from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._setup import building
 from bagua_jax.experiments._setup.data import feed, inputs
 from bagua_jax.experiments._step import needs
+from bagua_jax.experiments._store.folders import OWN_MODELS
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs import _as_trained
 from bagua_jax.experiments.runs._as_trained import Result
@@ -141,6 +142,11 @@ def require_covered(done: Result) -> None:
         raise ValueError("rounding to bfloat16 is not linear. Use compute: float32")
     if done.run.algorithm._wait:
         raise ValueError("the theory does not cover wait. Run it without that field")
+    if OWN_MODELS in done.summary:
+        raise ValueError(
+            "its results are of the workers' own models, and the theory predicts "
+            "their mean"
+        )
     name = done.run.algorithm.name
     if name in _names.NOT_LINEAR and _by_name.is_built_in(name):
         raise ValueError(_names.NOT_LINEAR[name].partition(";")[0])

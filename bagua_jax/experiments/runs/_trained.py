@@ -7,7 +7,9 @@ task, which may have been in a notebook's cell. Only the types of a tree need th
 import ast
 import contextlib
 import dataclasses
+import operator
 import re
+import shlex
 import shutil
 import tempfile
 import warnings
@@ -26,9 +28,11 @@ from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup.data import split_seed
 from bagua_jax.experiments._store import checkpoint, client_results, encodings, sealing
 from bagua_jax.experiments._store.checkpoint import Arrays
+from bagua_jax.experiments._store.folders import OWN_MODELS
 from bagua_jax.experiments._train.asynchronous import results
-from bagua_jax.experiments.config.messages import ConfigError, RunError, unknown
+from bagua_jax.experiments.config.messages import ConfigError, RunError, quote, unknown
 from bagua_jax.experiments.runs import _as_trained
+from bagua_jax.experiments.tasks._owners import Name
 from bagua_jax.experiments.tasks._table_features import Encoding, encoding_of
 
 _KEY = r"""\[(\d+|'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")\]"""
@@ -42,17 +46,20 @@ class Trained:
         run: the run, with its folder and key on disk.
         summary: its final numbers.
         is_stacked: whether each worker had its own parameters.
+        client: whose model is read, if one is named.
     """
 
     run: Run
     summary: Mapping[str, Any]
     is_stacked: bool
+    client: Name | None = None
 
     def arrays(self) -> tuple[Arrays, Arrays]:
         """Return the parameters and the model state, by their paths in each tree."""
         folder = self._folder()
         if self.summary.get("diverged"):
             raise RunError(f"{folder} has diverged, so it has no trained model.")
+        worker = self._worker()
         if self.summary.get("async"):
             return self._of_asynchronous_workers(folder)
         step, arrays = checkpoint.newest(folder / "checkpoints")
@@ -61,7 +68,17 @@ class Trained:
                 f"{folder}: the checkpoint of the last step, {self.summary['steps']}, "
                 "is missing. Restore it, or train again with --overwrite."
             )
-        return self._evaluated(arrays)
+        if worker is None:
+            return self._evaluated(arrays)
+        return self._of_worker(arrays, worker)
+
+    def clients(self) -> Mapping[Name, int]:
+        """Return the worker of each client; a negative one has no training rows."""
+        run = self.run.stored_in(self._folder(), self.run.key)
+        if OWN_MODELS in self.summary:
+            return client_results.read_holders(run)
+        names = next(iter(client_results.read(run).values()), range(run.workers))
+        return dict.fromkeys(names, 0)
 
     def tree(self, index: int) -> Any:
         """Return one result of :meth:`arrays` with the types of the task's tree."""
@@ -142,6 +159,60 @@ class Trained:
                 sealing.seal(self.run, folder)
             params, state = results.last_models(self.run, self._task(), folder)
         return _mean(_by_path(params)), _mean(_by_path(state))
+
+    def _worker(self) -> int | None:
+        """Return the worker with the client's model; ``None`` if all have one."""
+        label = self.summary["label"]
+        has_own_models = OWN_MODELS in self.summary
+        if self.client is None and not has_own_models:
+            return None
+        if not has_own_models and self.summary.get("consensus/distance_sq"):
+            raise ConfigError(
+                f"client: the results of {label} are of the mean of its workers' "
+                "models, which differ. Name no client to get that mean."
+            )
+        clients = self.clients()
+        if self.client is None and {*clients.values()} == {0}:
+            return 0
+        if self.client is None:
+            first = next(iter(clients))
+            raise ConfigError(
+                f"model: each client of {label} has its own, and their average was "
+                f"never scored. Name a client, as in `run.model(client={first!r})` or "
+                f"`bagua-jax export --client {shlex.quote(str(first))}`."
+            )
+        if self.client not in clients:
+            raise ConfigError(
+                f"client: {label} has no client {quote(self.client)}. Its "
+                f"{len(clients):,} clients are {quote([*clients])}."
+            )
+        return clients[self.client] if has_own_models else None
+
+    def _of_worker(self, arrays: Arrays, worker: int) -> tuple[Arrays, Arrays]:
+        """Select a worker's own model from a checkpoint."""
+        stored = _below(".clients['initial']", arrays)
+        if not stored:
+            return self._without_a_server(arrays, worker)
+        ids = arrays.get(".clients['ids']", np.zeros(0, int))
+        places = np.flatnonzero(ids == worker)
+        own = {
+            path: arrays[f".clients['rows'][{path!r}]"][places[0]]
+            if places.size
+            else arrays[f".clients['initial'][{path!r}]"]
+            for path in (ast.literal_eval(key[1:-1]) for key in stored)
+        }
+        params, state = self._evaluated(arrays)
+        return params | _below(".params", own), state | _below(".task.model", own)
+
+    def _without_a_server(self, arrays: Arrays, worker: int) -> tuple[Arrays, Arrays]:
+        if worker < 0:
+            raise ConfigError(
+                f"client: {quote(self.client)} has no training rows, so its model is "
+                f"the first one, task.init(jax.random.key({self.run.seed}))."
+            )
+        params = _schedule_free_average(_below(".params", arrays), arrays)
+        state = _below(".task.model", arrays)
+        return jax.tree.map(operator.itemgetter(worker), (params, state))
 
     def _evaluated(self, arrays: Arrays) -> tuple[Arrays, Arrays]:
         """Select from a checkpoint what ``Member._model`` selects from a state."""

@@ -1,5 +1,6 @@
 """Read finished runs from their folders, to compare, plot and study them."""
 
+import dataclasses
 import operator
 from collections.abc import Iterable
 from pathlib import Path
@@ -68,6 +69,7 @@ class Finished(NamedTuple):
         self,
         part: Literal["params", "state", "table"] = "params",
         *,
+        client: str | int | float | None = None,
         into: object = None,
     ) -> Any:
         """Read the model that the run's final metrics are of.
@@ -86,6 +88,9 @@ class Finished(NamedTuple):
                 its ``classes``; for a regression ``label_mean`` and ``label_scale``
                 instead. For the task ``images`` it has each channel's ``mean`` and
                 ``scale``, for pixels from 0 to 255.
+            client: the id of a client, as in :meth:`clients`, or a worker's number if
+                the workers are not the task's clients. With ``personal`` or
+                ``local_only`` it is required, because each client has its own model.
             into: an NNX or Equinox module like the one that ``from_model`` got.
 
         Returns:
@@ -95,6 +100,7 @@ class Finished(NamedTuple):
 
         Raises:
             RunError: if the run has diverged, or its last checkpoint is damaged.
+            ConfigError: if a client is required and missing, or is unknown.
 
         Example::
 
@@ -107,15 +113,16 @@ class Finished(NamedTuple):
         parts = ("params", "state", "table") if into is None else ("params",)
         if part not in parts:
             raise unknown("model", part, parts, "part")
+        trained = dataclasses.replace(self._trained, client=client)
         with (
             names._without_imports(takes_installed=True),
             _as_trained.with_its_objects(self.run),
         ):
             if into is not None:
-                return with_arrays(into, *map(as_dicts, self._trained.arrays()))
+                return with_arrays(into, *map(as_dicts, trained.arrays()))
             if part == "table":
-                return self._trained.table()
-            return self._trained.tree(parts.index(part))
+                return trained.table()
+            return trained.tree(parts.index(part))
 
     @overload
     def clients(self) -> list[Any]: ...

@@ -83,6 +83,24 @@ def limited(task: Task, samples: int) -> Task:
     return task._replace(evaluate=dataclasses.replace(task.evaluate, samples=samples))
 
 
+def sample_axes(compute: Callable[[Any], Any], test: Any, size: int) -> Any:
+    """Find the axis of samples in each result, or -1, by a batch of another size."""
+    count = len(jax.tree.leaves(test)[0])
+
+    def sample_axis(whole, part):
+        for axis, length in enumerate(whole.shape):
+            cut = (*whole.shape[:axis], size, *whole.shape[axis + 1 :])
+            if length == count and cut == part.shape:
+                return axis
+        return -1
+
+    def of_batch(test):
+        return compute(jax.tree.map(lambda x: x[np.zeros(size, int)], test))
+
+    shapes = jax.eval_shape(compute, test), jax.eval_shape(of_batch, test)
+    return jax.tree.map(sample_axis, *shapes)
+
+
 def _in_chunks(compute: Callable[[Any], Any], test: Any, count: int, size: int) -> Any:
     """Compute the results of ``count`` samples in a loop, at most ``size`` at once."""
     chunks = -(-count // size)
@@ -92,22 +110,15 @@ def _in_chunks(compute: Callable[[Any], Any], test: Any, count: int, size: int) 
         take = lambda x: jax.lax.dynamic_slice_in_dim(x, start, size)  # noqa: E731
         return compute(jax.tree.map(take, test))
 
-    def sample_axis(whole, part):
-        for axis, length in enumerate(whole.shape):
-            cut = (*whole.shape[:axis], size, *whole.shape[axis + 1 :])
-            if length == count and cut == part.shape:
-                return axis
-        return -1
-
-    shapes = jax.eval_shape(compute, test), jax.eval_shape(of_chunk, 0)
-    axes = jax.tree.map(sample_axis, *shapes)
+    axes = sample_axes(compute, test, size)
     if -1 in jax.tree.leaves(axes):
         if size == 1:  # a model's squeeze() drops the axis of a single sample
             return _in_chunks(compute, test, count, 2)
+        shapes = jax.eval_shape(compute, test)
         warn(
             f"task: all {count:,} test samples are evaluated at once, because an "
             "output of the model has no axis of samples: "
-            f"{jax.tree.map(np.shape, shapes[0])}. To save memory, return one value "
+            f"{jax.tree.map(np.shape, shapes)}. To save memory, return one value "
             "per sample, and reduce them in the loss."
         )
         return compute(test)

@@ -101,7 +101,7 @@ def from_model(
         )
     owners, ids, tested = _clients(clients, test, sets)
     example = jax.tree.map(lambda array: array[:2], sets[""]["x"])
-    name, (init, apply) = _modules.as_functions(model, example)
+    name, (init, apply, state_names) = _modules.as_functions(model, example)
     init = _traced_once(init)
     params, state = jax.eval_shape(lambda: init(jax.random.key(0)))
 
@@ -143,7 +143,9 @@ def from_model(
         if not isinstance(test, tuple | list):
             return _supervised.split(x, y, test, seed, owners, ids)
         found = Data(sets[""], _supervised.groups(y), sets["test "])
-        return found if owners is None else _owners.with_owners(found, owners, tested)
+        if owners is None:
+            return found
+        return _owners.with_owners(found, owners, tested, ids)
 
     evaluate = _supervised.Evaluation(
         predict,
@@ -163,6 +165,7 @@ def from_model(
         (lambda batch: _supervised.labeled(batch["y"])) if is_weighted else None,
         takes_key=True,
         init_state=(lambda key: init(key)[1]) if has_state else None,
+        state_names=state_names,
     )
 
 

@@ -30,10 +30,12 @@ class _Functions(NamedTuple):
         apply: ``(params, state, x, key) -> outputs, state``. The key is ``None`` in an
             evaluation. For checks, ``flags`` are further arguments of the model, and
             ``thaws`` trains the layers that were built frozen.
+        state_names: as in ``Task``.
     """
 
     init: Callable[[jax.Array], tuple[Any, Any]]
     apply: Callable[..., tuple[Any, Any]]
+    state_names: tuple[tuple[str, str], ...] = ()
 
 
 def is_module(model: Any, library: str) -> bool:
@@ -345,7 +347,17 @@ def _of_equinox(make: Callable[[jax.Array], Any], example: Any) -> _Functions:
         outputs, new = jax.vmap(one, out_axes=(0, None), axis_name="batch")(x, keys)
         return outputs, state | {"state": new}
 
-    functions = _Functions(init, apply)
+    def is_index(x):
+        return isinstance(x, eqx.nn.StateIndex)
+
+    numbers = {id(x): number for number, x in _by_name(arrays[2]).items()}
+    state_names = tuple(
+        (f"state/{numbers[id(x)]}", f"state/{path}")
+        for path, index in _by_name(static, is_index).items()
+        if is_index(index)
+        for x in jax.tree.leaves(arrays[2].get(index))
+    )
+    functions = _Functions(init, apply, state_names)
     modes = {k: x for k, x in _by_name(static).items() if k.endswith("inference")}
     cure = "pass eqx.nn.inference_mode(model, False)"
     _require_training(modes, cure, functions, example)

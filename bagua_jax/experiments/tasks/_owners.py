@@ -30,20 +30,30 @@ class _Owned(Data):
 
     owners: np.ndarray | None = None
     clients: Clients | None = None
+    names: Sequence[Name] = ()
 
     def _replace(self, **changes: Any) -> Any:  # pyright: ignore
         data = Data(*self)._replace(**changes)
         if self.owners is None or len(data.labels) != len(self.owners):
             return data
         clients = self.clients if data.test is self.test else None
-        return with_owners(data, self.owners, clients)
+        return with_owners(data, self.owners, clients, self.names)
 
 
-def with_owners(data: Data, owners: np.ndarray, clients: Clients | None = None) -> Data:
-    """Attach the client of each training sample: [N] int, from 0 and without gaps."""
+def with_owners(
+    data: Data,
+    owners: np.ndarray,
+    clients: Clients | None = None,
+    names: Sequence[Name] = (),
+) -> Data:
+    """Attach the client of each training sample: [N] int, from 0 and without gaps.
+
+    ``names`` are the ids of these clients.
+    """
     owned = _Owned(*data)
     owned.owners = np.asarray(owners)
     owned.clients = clients
+    owned.names = names
     return owned
 
 
@@ -55,6 +65,18 @@ def owners_of(data: Data) -> np.ndarray | None:
 def clients_of(data: Data) -> Clients | None:
     """Return the clients of the test samples, or ``None`` if these have none."""
     return data.clients if isinstance(data, _Owned) else None
+
+
+def names_of(data: Data) -> list[Name]:
+    """Return the ids of the clients; those that have only test samples come last."""
+    if not isinstance(data, _Owned):
+        return []
+    return [*(data.clients.names if data.clients else data.names)]
+
+
+def for_json(names: Sequence[Name]) -> list[Name]:
+    """Turn those ids into text that JSON cannot hold, such as bytes."""
+    return [x if isinstance(x, str | int | float) else str(x) for x in names]
 
 
 def numbered(

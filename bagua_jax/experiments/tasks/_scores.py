@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from bagua_jax.experiments.tasks._owners import Clients
+from bagua_jax.experiments.tasks._owners import Clients, for_json
 
 _UNEQUAL = 4  # the largest class over the smallest, from which an accuracy flatters
 _OF_CLIENTS = {"accuracy": {"min": 0, "p10": 10}, "loss": {"max": 100, "p90": 90}}
@@ -134,8 +134,4 @@ class ByClient:
             name: [x if math.isfinite(x) else None for x in array.tolist()]
             for name, array in self._newest.items()
         }
-        names = [
-            x if isinstance(x, str | int | float) else str(x)  # such as bytes
-            for x in self._clients.names
-        ]
-        return {"clients": names, **values}
+        return {"clients": for_json(self._clients.names), **values}

@@ -90,11 +90,18 @@ class Evaluation(_chunks.Chunks):
         """Return the means, and from the same pass what further metrics need."""
 
         def compute(samples):
-            outputs = self.predict(params, samples, *args, **kwargs)
-            return outputs if self.loss else self._score(outputs, samples[self.target])
+            return self.of_samples(params, samples, *args, **kwargs)
 
+        return self.summarize(self.results(compute, test), test)
+
+    def of_samples(self, params: Any, samples: Any, *args: Any, **kwargs: Any) -> Any:
+        """Pass samples through the model; return a tree with an axis of samples."""
+        outputs = self.predict(params, samples, *args, **kwargs)
+        return outputs if self.loss else self._score(outputs, samples[self.target])
+
+    def summarize(self, results: Any, test: Any) -> tuple[dict[str, jax.Array], Scores]:
+        """Reduce what :meth:`of_samples` has returned for all test samples."""
         y = test[self.target]
-        results = self.results(compute, test)
         values, scores = self._score(results, y) if self.loss else results
         counted = y >= 0 if self.is_padded else None
         masks = {"accuracy": counted, "loss": None if self.loss else counted}
@@ -186,4 +193,4 @@ def split(
     if owners is None:
         return data
     clients = _owners.Clients([*names], owners[test])
-    return _owners.with_owners(data, owners[train], clients)
+    return _owners.with_owners(data, owners[train], clients, names)

@@ -72,6 +72,7 @@ def with_encoding(data: Data, encoding: Encoding) -> Data:
     encoded = _Encoded(*data)
     encoded.owners = _owners.owners_of(data)
     encoded.clients = _owners.clients_of(data)
+    encoded.names = _owners.names_of(data)
     encoded.encoding = encoding
     return encoded
 
@@ -132,7 +133,7 @@ def _split(samples: Samples, test_share: float, seed: int) -> Data:
     new = _table_columns.in_order({*tested}.difference(trained))
     of_test, names = _owners.numbered(tested, [*names, *new])
     clients = _owners.Clients(names, of_test, are_given=True) if of_test.size else None
-    return _owners.with_owners(data, owners, clients)
+    return _owners.with_owners(data, owners, clients, names)
 
 
 def _dense(features: list[Feature]) -> np.ndarray:

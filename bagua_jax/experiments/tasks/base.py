@@ -42,6 +42,8 @@ class Task(NamedTuple):
         better: ``"higher"`` or ``"lower"``: which values of the first metric are
             better. Without it, runs are ranked only if the name tells, as ``accuracy``
             and ``loss`` do.
+        state_names: for a state whose paths do not name its layers, as in Equinox:
+            pairs of a leaf's path, and the name by which ``personal`` selects it.
     """
 
     title: str
@@ -54,6 +56,7 @@ class Task(NamedTuple):
     takes_key: bool = False
     init_state: Callable[[jax.Array], Any] | None = None
     better: Literal["higher", "lower"] | None = None
+    state_names: tuple[tuple[str, str], ...] = ()
 
     def params_and_state(self, key: jax.Array) -> tuple[Any, Any]:
         """Return the initial parameters, and the initial state or ``None``."""

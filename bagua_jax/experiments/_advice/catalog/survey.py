@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.entries import Entry, Example
 from bagua_jax.experiments._setup.examples import EXAMPLES, SPECIAL_CASES
+from bagua_jax.experiments._setup.personal import leaves_whole_models
 
 if TYPE_CHECKING:
     import jax
@@ -52,6 +53,8 @@ _ROWS = {
 }
 SURVEY = tuple(row for rows in _ROWS.values() for row in rows)
 """Every algorithm of the registry, in the configurations of ``examples.py``."""
+OF_ONE_MODEL = tuple(row for row in SURVEY if not leaves_whole_models(row.algorithm))
+"""Those that train one model. Only they can be ranked by the time of a step."""
 FIRST = {name: rows[0] for name, rows in _ROWS.items()}
 """The first configuration of each algorithm; ``bagua-jax list`` shows it."""
 

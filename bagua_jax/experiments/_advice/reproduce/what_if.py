@@ -245,7 +245,7 @@ def predict(overlap: Overlap = "none") -> Prediction:
 
     library = counts.read()["library"]
     order = list(FAMILIES)
-    rows = [row for row in survey.SURVEY if survey.label(row) in library]
+    rows = [row for row in survey.OF_ONE_MODEL if survey.label(row) in library]
     rows.sort(key=lambda row: order.index(row.entry.family))
     columns = [(machine, network) for machine in MACHINES for network in FABRICS]
     times = [

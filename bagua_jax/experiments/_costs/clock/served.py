@@ -85,6 +85,8 @@ def _travel(run: Run, task: Task) -> int:
     per_step = costs.work()[2]
     if per_step is None or not {*_WAYS} <= parts.keys():
         raise links.unknown()
+    if not any(parts[way] for way in _WAYS):
+        return 0
     rounds = max(1, round(per_step * building.period(run), 4))
     return sum(links.one_way(sum(parts[way].values()), rounds) for way in _WAYS)
 

@@ -1,17 +1,22 @@
-"""Say if runs are ranked although they had very different budgets, or other data."""
+"""Say if runs are ranked although their budgets, data or scored models differ."""
 
 import dataclasses
 import math
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments._reports.quality import digits
 from bagua_jax.experiments._reports.results.standings import Standings
 from bagua_jax.experiments._reports.settings import seeds
+from bagua_jax.experiments._store.folders import OWN_MODELS
 from bagua_jax.experiments.runs.finished import Finished
 
 _GREAT = 2.0  # a ratio of budgets
 _NOT_POOLED = 1.5  # a ratio of data; equal shards drop or repeat only a few samples
+_UNTRAINED = (
+    "Such a client is scored with its own parameters as they were at the start."
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -73,6 +78,50 @@ def other_data(runs: Sequence[Finished]) -> list[str]:
         "task makes samples for each worker. Its results are of another problem."
         for label in alone
     ]
+
+
+def own_models(runs: Sequence[Finished]) -> list[str]:
+    """Say how the clients' own models were scored, and name the untrained ones."""
+    labels: dict[str, dict[str, None]] = {}
+    for run in runs:
+        for sentence in _of_own_models(run.summary.get(OWN_MODELS)):
+            labels.setdefault(sentence, {})[run.label] = None
+    for label in dict.fromkeys(run.label for run in runs):
+        of_runs = [x.summary.get(OWN_MODELS, {}) for x in runs if x.label == label]
+        if sentence := _without_turn([x.get("without_turn", []) for x in of_runs]):
+            labels.setdefault(sentence, {})[label] = None
+    return [f"{', '.join(names)}: {sentence}" for sentence, names in labels.items()]
+
+
+def _of_own_models(facts: Mapping[str, Any] | None) -> list[str]:
+    if facts is None:
+        return []
+    if not facts["by_client"]:
+        return ["each score is the mean of the clients' own models on all test rows."]
+    sentences = ["each test row is scored by the model of its own client."]
+    if clients := facts["without_rows"]:
+        sentences += [f"{_some(clients)} had no training rows. {_UNTRAINED}"]
+    return sentences
+
+
+def _without_turn(of_runs: Sequence[Sequence[object]]) -> str:
+    most = max(of_runs, key=len)
+    if not most:
+        return ""
+    which = "" if all(x == most for x in of_runs) else " in one run, the most of any"
+    return f"{_some(most)} had no turn{which}. {_UNTRAINED}"
+
+
+def _some(clients: Sequence[object]) -> str:
+    """Count clients, and name the first.
+
+    >>> _some(["west"]), _some(range(1000))
+    ('the client west', '1,000 clients (0, 1, 2, ...)')
+    """
+    if len(clients) == 1:
+        return f"the client {clients[0]}"
+    names = [*map(str, clients[:3]), *["..."] * (len(clients) > 3)]
+    return f"{len(clients):,} clients ({', '.join(names)})"
 
 
 def _budget(run: Finished) -> float | None:

@@ -31,7 +31,7 @@ from bagua_jax._internal.local_steps import (
     Place,
     UnequalSteps,
 )
-from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._setup import catalog, personal
 from bagua_jax.experiments._step.federated.method import (
     STAND_INS,
     Call,
@@ -208,7 +208,8 @@ class Adapter(Method):
         try:
             jax.make_jaxpr(step, axis_env=[(AXIS, 3)])(jnp.zeros(_LENGTH))
         except Exception:
-            return jax.tree.map(lambda x: jnp.zeros(x.shape), self._example.params)
+            params = personal.exchanged(self._run, self._example.params)
+            return jax.tree.map(lambda x: jnp.zeros(x.shape), params)
         return jnp.zeros(_LENGTH)
 
     def _try_out(self, model: Tree) -> set[jax.tree_util.KeyPath]:

@@ -200,12 +200,18 @@ def _round(
     kept: Tree,
 ) -> tuple[Outcome, jax.Array]:
     """Train the clients one by one; also return the reports of all steps in a row."""
-    fresh = merge(server, _apart(number >= 0, functions.begin, numbers, server))
+
+    def begun(state: Tree) -> Tree:
+        return merge(state, _apart(number >= 0, functions.begin, numbers, state))
+
+    is_alike = functions.round.begins_alike
+    fresh = begun(server) if is_alike else server
     cohort = clients, roles.having(Role.PARTS, fresh)
 
     def start_of(client: _Client, parts: Part) -> Tree:
         start = merge(fresh, parts)
-        return start if client.stored is None else merge(start, client.stored)
+        start = start if client.stored is None else merge(start, client.stored)
+        return start if is_alike else begun(start)
 
     def local_step(start, client, changed, position) -> Progress:
         inputs = _inputs(data, client, indices, position)

@@ -9,7 +9,7 @@ import numpy as np
 from optax.contrib import ScheduleFreeState
 
 from bagua_jax.experiments._config import Conditions, Run, names
-from bagua_jax.experiments._setup import building, catalog, server
+from bagua_jax.experiments._setup import building, catalog, personal, server
 from bagua_jax.experiments._setup.data.feed import Feed
 from bagua_jax.experiments._setup.pacing import is_schedule
 from bagua_jax.experiments._step import stepping
@@ -51,7 +51,11 @@ def checked_round(
     if run._is_by_rounds:
         functions = grid.once("round", lambda: Round(roles, task))
     is_weighted = source.needs.reads & {"weight", "size"}
-    if run._is_by_size and not (is_weighted or (functions and functions.is_adapted)):
+    is_alone = source.needs.is_silent and personal.leaves_whole_models(
+        run.algorithm.name
+    )
+    is_adapted = functions and functions.is_adapted
+    if run._is_by_size and not (is_weighted or is_adapted or is_alone):
         raise ConfigError(
             f"weighting: the config weights clients by size, and {run.algorithm.name} "
             "never reads client.weight. Write weighting: equal, or average with "
@@ -118,6 +122,10 @@ def doubts(run: Run) -> list[str]:
 def require_same_rounds(ancestor: Run, run: Run, folder: Path) -> None:
     """Refuse a ``resume_from`` whose clients could not continue their rounds."""
 
+    def is_tied(run: Run) -> bool:
+        """Return whether a client's steps, weight or model depend on its samples."""
+        return run._is_by_rounds or run._is_by_size or personal.has_own_models(run)
+
     def settings(run: Run) -> dict[str, object]:
         return {
             "workers": run.workers,
@@ -125,7 +133,8 @@ def require_same_rounds(ancestor: Run, run: Run, folder: Path) -> None:
             "local_epochs": run.local_epochs,
             "local_steps": building.period(run),
             **_treatment(run),
-            "sharding": (run._is_by_rounds or run._is_by_size) and run.sharding,
+            "personal": run.personal,
+            "sharding": is_tied(run) and run.sharding,
         }
 
     if ancestor.algorithm._wait:
@@ -133,15 +142,18 @@ def require_same_rounds(ancestor: Run, run: Run, folder: Path) -> None:
             f"resume_from: {folder} has ended with jobs in flight, which only its own "
             "clock can continue. To take the parameters, use --start-from."
         )
-    has_clients = ancestor._needs_server or run._needs_server
+    has_own_models = personal.has_own_models(ancestor)
+    has_clients = ancestor._needs_server or run._needs_server or has_own_models
     compared = settings if has_clients else _treatment
     here = compared(run)
     for name, there in compared(ancestor).items():
         if there != here[name]:
+            cure = " To take only the parameters, use --start-from."
             raise ConfigError(
                 f"resume_from: clients continue their rounds, so {name} must be "
-                f"{there} as in {folder}; got {here[name]}. To take only the "
-                "parameters, use --start-from."
+                f"{there} as in {folder}; got {here[name]}."
+                + cure
+                * (not has_own_models)
             )
 
 

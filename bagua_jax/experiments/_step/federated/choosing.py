@@ -46,7 +46,7 @@ def shape_of(roles: Roles, task: Task) -> Shape:
     _, state = split(roles.run, task, roles.shapes)
     trace = jax.make_jaxpr(step, axis_env=[(AXIS, roles.run.taking)])
     with warnings.catch_warnings(action="ignore"):  # the run shows them
-        traced = trace(roles.shapes.params, state, roles.shapes.params)
+        traced = trace(roles.exchanged_params, state, roles.exchanged_params)
     readers = briefing.readers
     has_others = _counters(state) > _counters([reader.state for reader in readers])
     has_others |= needs_weights(traced.jaxpr, AXIS)

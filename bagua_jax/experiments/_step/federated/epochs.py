@@ -117,7 +117,7 @@ class Epochs:
         facts = self._source.facts(step)
         steps = self._source.feed.local_steps(who)
         servers = self._dealer.copies(state.cohort)
-        starts = {device: merge(x, self._begin(x)) for device, x in servers.items()}
+        starts = {device: self._for_all(x) for device, x in servers.items()}
         abandoned: dict[Device, Handover] = {}
 
         def train(device: Device, slot: int) -> Handover:
@@ -125,7 +125,7 @@ class Epochs:
                 return abandoned[device]
             client = int(who[slot])
             batches = self._source.feed.local_batches(step, client)
-            start = self._with_own_leaves(starts[device], slot, client)
+            start = self._for_client(starts[device], slot, client)
             handover, numbers = self._train(
                 device, start, _of_client(state, facts, slot), step, batches
             )
@@ -143,12 +143,19 @@ class Epochs:
         server = jax.tree.map(lambda x: x.addressable_data(0), outcome.server)
         return outcome._replace(server=server)
 
-    def _with_own_leaves(self, start: Tree, slot: int, client: int) -> Tree:
+    def _for_all(self, server: Tree) -> Tree:
+        """Return the part of a round's start that is equal for all clients."""
+        is_alike = self._round.begins_alike
+        return merge(server, self._begin(server)) if is_alike else server
+
+    def _for_client(self, start: Tree, slot: int, client: int) -> Tree:
+        """Complete the result of :meth:`_for_all`."""
         start = merge(
             start, row(self._population.roles.having(Role.PARTS, start), slot)
         )
         store = self._population.store
-        return merge(start, store.get(client)) if store else start
+        start = merge(start, store.get(client)) if store else start
+        return start if self._round.begins_alike else merge(start, self._begin(start))
 
     def _train(
         self,
@@ -203,7 +210,7 @@ class Epochs:
         servers = self._dealer.copies(state.cohort)
         handovers = {}
         for device, copy in servers.items():
-            start = self._with_own_leaves(merge(copy, self._begin(copy)), 0, 0)
+            start = self._for_client(self._for_all(copy), 0, 0)
             for client in feed.one_of_each_shape():
                 batches = [next(feed.local_batches(0, client))] * 2
                 handovers[device], _ = self._train(device, start, facts, 0, batches)

@@ -68,7 +68,7 @@ def follow(roles: Roles, task: Task) -> Flow:
 
     trace = jax.make_jaxpr(step, axis_env=[(AXIS, min(run.peers, run.taking))])
     with fusion.unordered_buckets(), warnings.catch_warnings(action="ignore"):
-        jaxpr = trace(state, roles.shapes.params)
+        jaxpr = trace(state, roles.exchanged_params)
     messages: dict[str, frozenset[str]] = {}  # what each is computed from
     notes: set[str] = set()
 
@@ -85,7 +85,7 @@ def follow(roles: Roles, task: Task) -> Flow:
         return _sources(eqn, marks)
 
     marks = [frozenset({leaf.path}) for leaf in leaves]
-    marks += [_MODEL] * len(jax.tree.leaves(roles.shapes.params))
+    marks += [_MODEL] * len(jax.tree.leaves(roles.exchanged_params))
     outputs = jaxprs.propagate(jaxpr, marks, _join, rule)
     sources = {leaf.path: mark for leaf, mark in zip(leaves, outputs, strict=False)}
     averaged = {path for path, mark in sources.items() if mark >= _MEAN}
@@ -131,11 +131,11 @@ def with_unread(roles: Roles, task: Task) -> Roles:
 
     trace = jax.make_jaxpr(step, axis_env=[(AXIS, min(run.peers, run.taking))])
     with fusion.unordered_buckets(), warnings.catch_warnings(action="ignore"):
-        jaxpr = trace(state, roles.shapes.params)
+        jaxpr = trace(state, roles.exchanged_params)
     if briefing.numbers:  # they are results too, but no outputs of this trace
         return roles
     marks = [frozenset({leaf.path}) for leaf in leaves]
-    marks += [frozenset()] * len(jax.tree.leaves(roles.shapes.params))
+    marks += [frozenset()] * len(jax.tree.leaves(roles.exchanged_params))
     outputs = jaxprs.propagate(jaxpr, marks, _join, _sources)
     sources = {
         leaf.path: mark | {leaf.mean_of or leaf.path}

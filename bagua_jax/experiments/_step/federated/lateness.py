@@ -28,7 +28,7 @@ def check(roles: Roles, task: Task, source: stepping.Source) -> None:
 
 def _obstacle(roles: Roles, task: Task, source: stepping.Source) -> str:
     run = roles.run
-    if remainders.has_narrow(roles.shapes.params):
+    if remainders.has_narrow(roles.server_params):
         return (
             "16-bit parameters would round the model of a late client. Use float32 "
             "parameters with compute: bfloat16."
@@ -38,7 +38,8 @@ def _obstacle(roles: Roles, task: Task, source: stepping.Source) -> str:
             f"the clients of {run.algorithm.name} read the server's {', '.join(read)}, "
             "and late ones would see its future."
         )
-    if task.init_state and _gradient_reads_state(roles, task, source):
+    has_state = any(leaf.role is Role.AVERAGED for leaf in roles.leaves)
+    if has_state and _gradient_reads_state(roles, task, source):
         return (
             "the task's gradient reads the model's state, and late clients would see "
             "its future."
@@ -82,7 +83,7 @@ def _of_own_method(roles: Roles, task: Task, needs: Needs) -> str:
     run = roles.run
     tx = field_flow.algorithm_of(run, task)
     leaves = jax.tree.leaves(split(run, task, roles.tree)[1])
-    params = roles.shapes.params
+    params = roles.exchanged_params
 
     def step(state: Tree, params: Tree, updates: Tree) -> Tree:
         extra = extra_args.extra_args(lambda _: updates)

@@ -36,7 +36,7 @@ class Lockstep:
         mapped = workers.spmd(init, in_specs=P())
         return jax.jit(
             lambda *args: self.roles.arrange(mapped(*args))._replace(
-                versions=old_models.empty(self.roles.run, self.roles.shapes.params)
+                versions=old_models.empty(self.roles.run, self.roles.server_params)
             ),
             out_shardings=self._shardings(workers)[0],
         )

@@ -61,7 +61,7 @@ def require_room(run: Run, roles: Roles, functions: Round | None) -> None:
             f"a participation of at most {max(1, run.taking * room // needed):,}, or "
             "more accelerators with where: devices."
         )
-    if (old := old_models.slots(run) * size_of(roles.shapes.params)) > room - needed:
+    if (old := old_models.slots(run) * size_of(roles.server_params)) > room - needed:
         most = max(1, old_models.slots(run) * (room - needed) // old)
         raise ConfigError(
             f"algorithms.{run.label}: the {old_models.slots(run):,} old models of its "

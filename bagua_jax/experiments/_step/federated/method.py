@@ -26,7 +26,7 @@ from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax._internal.local_steps import Briefing, ClientFacts, Place, UnequalSteps
 from bagua_jax._internal.workarounds import differences
 from bagua_jax.experiments._config import Run, names
-from bagua_jax.experiments._setup import catalog, round_length
+from bagua_jax.experiments._setup import catalog, personal, round_length
 from bagua_jax.experiments._step.federated.parts import Mask, Tree
 from bagua_jax.experiments._step.federated.roles import Roles, split
 from bagua_jax.experiments._step.needs import AXIS
@@ -109,6 +109,7 @@ class Method:
         options[round_length.argument(entry)] = self._local_steps(place, call)
         with warnings.catch_warnings(action="ignore"):  # the config has shown them
             tx = accepting(_guard.unguarded(entry.factory(**options)))
+        tx = personal.hidden_from(tx, run)
         briefing = Briefing(
             facts=call.facts,
             population=run.workers,

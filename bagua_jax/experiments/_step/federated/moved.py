@@ -57,7 +57,8 @@ def moved_fields(roles: Roles, task: Task) -> Moved:
     ]
     read = [x for x in of_server if x.path in flow.sent and x.path in flow.learned]
     # One field that starts as a copy of the model, such as an anchor, is the model.
-    candidates = [x.path for x in read if x.path in flow.like_model]
+    has_model = bool(jax.tree.leaves(roles.server_params))
+    candidates = [x.path for x in read if has_model and x.path in flow.like_model]
     copies = copies_of_params(roles, task) if candidates else {}
     anchor = {copies[path]: path for path in candidates if path in copies}.values()
     down = [x for x in read if x.path not in anchor]
@@ -79,7 +80,7 @@ def _by_field(roles: Roles, leaves: list[Leaf]) -> Parts:
 
 def copies_of_params(roles: Roles, task: Task) -> dict[str, float]:
     """Find the leaves that ``init`` copies; copies of one parameter get one number."""
-    shapes, structure = jax.tree.flatten(roles.shapes.params)
+    shapes, structure = jax.tree.flatten(roles.exchanged_params)
     numbers = [-3.0 - i for i in range(len(shapes))]
     tx = field_flow.algorithm_of(roles.run, task)
 

@@ -3,6 +3,7 @@
 A late client is run as if it had started from the newest model, but its loss and its
 optimizer see ``params + lag``, where lag = its true start - the newest model. So it
 makes its true move, and an unchanged algorithm adds that move to the newest model.
+Personal leaves are never late, so they have no old models and no lag.
 """
 
 import jax
@@ -34,7 +35,7 @@ def with_newest(kept: Tree, newest: Tree, slot: jax.Array) -> Tree:
     def put(rows: jax.Array, x: jax.Array) -> jax.Array:
         return rows.at[jnp.where(slot < 0, len(rows), slot)].set(x, mode="drop")
 
-    return jax.tree.map(put, kept, newest)
+    return jax.tree.map(put, kept, _like(kept, newest))
 
 
 def with_lag(kept: Tree, newest: Tree, facts: ClientFacts) -> ClientFacts:
@@ -42,5 +43,11 @@ def with_lag(kept: Tree, newest: Tree, facts: ClientFacts) -> ClientFacts:
     if (job := facts.job) is None or kept is None:
         return facts
     starts = jax.tree.map(lambda rows: rows[job.source], kept)
+    newest = _like(kept, newest)
     lag = jax.tree.map(lambda y, x: y - jnp.broadcast_to(x, y.shape), starts, newest)
     return facts._replace(job=job._replace(lag=lag))
+
+
+def _like(kept: Tree, model: Tree) -> Tree:
+    """Drop the leaves of a model that have no old versions."""
+    return jax.tree.map(lambda x, rows: None if rows is None else x, model, kept)

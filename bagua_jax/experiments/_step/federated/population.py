@@ -1,5 +1,6 @@
 """All clients of a run: their state between rounds, and in checkpoints."""
 
+import functools
 from pathlib import Path
 from typing import NamedTuple
 
@@ -10,11 +11,12 @@ from jax.typing import ArrayLike
 
 from bagua_jax._internal.old_versions import factors
 from bagua_jax._internal.old_versions.runs import checkpoints
-from bagua_jax.experiments._step import devices, stepping
+from bagua_jax.experiments._step import devices, own_models, stepping
 from bagua_jax.experiments._step.federated.agreement import average
 from bagua_jax.experiments._step.federated.parts import Tree, is_key, placed
 from bagua_jax.experiments._step.federated.roles import Leaf, Role, Roles, RoundState
 from bagua_jax.experiments._step.federated.store import Store
+from bagua_jax.experiments._step.step import model_state
 from bagua_jax.experiments._store.checkpoint import Arrays
 from bagua_jax.saving import from_arrays, to_arrays
 
@@ -54,6 +56,14 @@ class Population:
     def model(self, state: RoundState) -> tuple[Tree, Tree]:
         """Return the server's parameters and model state, each with one row."""
         return jax.tree.map(lambda x: x[None], self.roles.model(state))
+
+    def own_models(self, state: RoundState) -> own_models.Models:
+        """Return the clients' models, as the last whole round has left them."""
+        assert self.store is not None
+        leaves = self.roles.tree.params, model_state(self.roles.tree)
+        shared = jax.tree.map(devices.to_host, self.roles.model(state))
+        own = functools.partial(self.store.get, leaves=leaves)
+        return own_models.Models(shared, own, self.store.clients)
 
     def _is_left_out(self, leaf: Leaf, position: int) -> bool:
         is_stored = leaf.role is Role.CLIENT and self.roles.is_hosted

@@ -17,11 +17,17 @@ from bagua_jax._internal import remainders, state_fields
 from bagua_jax.algorithms._client import CountedState
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._config.participation import field_of
-from bagua_jax.experiments._setup import building, catalog
+from bagua_jax.experiments._setup import building, catalog, personal
 from bagua_jax.experiments._setup import server as _server
 from bagua_jax.experiments._setup.chain import Chain
 from bagua_jax.experiments._setup.pacing import is_schedule
-from bagua_jax.experiments._step.federated.parts import Part, Tree, is_key, size_of
+from bagua_jax.experiments._step.federated.parts import (
+    Part,
+    Tree,
+    is_key,
+    pick,
+    size_of,
+)
 from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.step import functions, model_state
 from bagua_jax.experiments.config.messages import ConfigError
@@ -129,6 +135,16 @@ class Roles:
         """The shapes and dtypes of one worker's train state."""
         return self.map(lambda leaf: leaf.like)
 
+    @property
+    def exchanged_params(self) -> Part:
+        """The shapes of the parameters that the algorithm sees."""
+        return personal.exchanged(self.run, self.shapes.params)
+
+    @property
+    def server_params(self) -> Part:
+        """The shapes of the parameters that the server has."""
+        return self.having(Role.SERVER, self.shapes).params
+
     def arrange(self, initial: Tree) -> RoundState:
         """Convert the train state of a cohort that has taken no step."""
 
@@ -149,11 +165,17 @@ class Roles:
         return state._replace(server=self.model(state)) if self.period > 1 else state
 
     def model(self, state: RoundState) -> tuple[Tree, Tree]:
-        """Return the server's parameters and model state."""
+        """Return the server's parameters and model state; it lacks personal leaves."""
         if state.server is not None:
             return state.server
+
+        def of_server(leaf: Leaf, x: jax.Array) -> jax.Array | None:
+            if leaf.role is Role.CLIENT:
+                return None
+            return x[0] if leaf.rows else x
+
         return jax.tree.map(
-            lambda leaf, x: x[0] if leaf.rows else x,
+            of_server,
             (self.tree.params, model_state(self.tree)),
             (state.cohort.params, model_state(state.cohort)),
         )
@@ -163,7 +185,8 @@ def find(parts: RunParts) -> Roles:
     """Give each leaf its role, by its type and by the algorithm's ``Sampling``.
 
     Raises:
-        ConfigError: if the ``Sampling`` names a field that the state lacks.
+        ConfigError: if the ``Sampling`` names a field that the state lacks, or
+            ``personal`` selects nothing or everything.
     """
     run = parts.run
     workers = Workers.simulate(_server.of_cohort(run).shape)
@@ -192,6 +215,11 @@ def find(parts: RunParts) -> Roles:
     of_server, means = _declared(run, algorithm)
     of_rounding = remainders.find(algorithm)
     declare((paths.params, of_rounding, of_server, [*means]), Role.SERVER)
+    if personal.has_own_models(run):
+        model = paths.params, model_state(paths)
+        declare(pick(personal.kept(run, parts.task), model), Role.CLIENT)
+    if personal.leaves_whole_models(run.algorithm.name):
+        declare(of_rounding, Role.CLIENT)
 
     client_bytes = size_of([shapes[x] for x in roles if roles[x] is Role.CLIENT])
     is_hosted = client_bytes > 0 and _needs_host(run, client_bytes)
@@ -219,6 +247,8 @@ def find(parts: RunParts) -> Roles:
 
 def _needs_host(run: Run, client_bytes: int) -> bool:
     """Return whether the state of all clients cannot be a table on one device."""
+    if personal.has_own_models(run):  # it is scored, also inside a round
+        return True
     if run._is_by_rounds or not run.is_sampled:
         return run._is_by_rounds
     return (

@@ -21,7 +21,7 @@ from bagua_jax._internal import remainders
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.local_steps import ClientFacts, true_model
 from bagua_jax.experiments._config import Run
-from bagua_jax.experiments._setup import building
+from bagua_jax.experiments._setup import building, personal
 from bagua_jax.experiments._step import gradients, reports
 from bagua_jax.experiments._step.federated import old_models
 from bagua_jax.experiments._step.federated.adapter import Adapter
@@ -96,6 +96,8 @@ class Round:
         changing: the leaves of :attr:`Progress.state`.
         is_adapted: whether the algorithm lacks ``client``.
         needs_samples: whether it evaluates second gradients.
+        begins_alike: whether :meth:`begin` gives all clients the same. Otherwise it
+            needs each client's own parameters, which an optimizer may copy.
 
     Raises:
         ConfigError: if the algorithm cannot take unequal steps.
@@ -108,6 +110,7 @@ class Round:
         self._chain = chain = building.chain_of(run, task.stacks())
         needs = needs_of(run, task)
         self.needs_samples = needs.gradient or needs.full_gradient
+        self.begins_alike = not personal.has_own_models(run)
         shape = shape_of(roles, task)
         self._method = method_of(roles, task, shape)
         self.is_adapted = isinstance(self._method, Adapter)

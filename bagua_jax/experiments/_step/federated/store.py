@@ -50,8 +50,16 @@ class Store:
         place = self._places.get(client)
         return self._blank[path] if place is None else self._rows[path][place]
 
-    def get(self, clients: int | np.ndarray) -> Part:
-        """Return the leaves of one client, or the stacked leaves of several."""
+    @property
+    def clients(self) -> np.ndarray:
+        """The clients that have had a turn."""
+        return np.array([*self._places], np.int32)
+
+    def get(self, clients: int | np.ndarray, leaves: Tree = None) -> Part:
+        """Return the leaves of one client, or the stacked leaves of several.
+
+        ``leaves`` is a part of the roles' tree, if only that is needed.
+        """
 
         def read(leaf: Leaf) -> ArrayLike | None:
             if leaf.role is not Role.CLIENT:
@@ -64,7 +72,7 @@ class Store:
                 )
             return x
 
-        return self._roles.map(read)
+        return jax.tree.map(read, leaves or self._roles.tree)
 
     def put(self, clients: np.ndarray, state: Part) -> Part:
         """Store the stacked leaves of clients; return the server's means of all."""
@@ -85,7 +93,7 @@ class Store:
     def contents(self) -> dict[str, Tree]:
         """Return all that a checkpoint needs, as views of the store's own arrays."""
         return {
-            "ids": np.array([*self._places], np.int32),
+            "ids": self.clients,
             "rows": {path: x[: len(self._places)] for path, x in self._rows.items()},
             "initial": self._blank,
             "means": self._means,

@@ -7,7 +7,7 @@ from bagua_jax.algorithms import REGISTRY
 from bagua_jax.algorithms.sparse_loco import sparse_exchange
 from bagua_jax.compressors.compatibility import choose_plan
 from bagua_jax.experiments._config import Run
-from bagua_jax.experiments._setup import catalog
+from bagua_jax.experiments._setup import catalog, personal
 from bagua_jax.experiments.config.messages import (
     ConfigError,
 )
@@ -76,10 +76,12 @@ def require_suitable(run: Run, setting: Setting) -> None:
             "client_optimizer: reset works only with `bagua-jax run` and `sweep`. "
             "Workers of `async` keep their optimizers, so remove the field."
         )
+    personal.require_one_model(run, "async")
     algorithm = run.algorithm
     placement = catalog.entry(algorithm.name).placement
     if setting.exchange == "rounds" and placement != "weight":
         names = [k for k, entry in REGISTRY.items() if entry.placement == "weight"]
+        names = [k for k in names if not personal.leaves_whole_models(k)]
         raise ConfigError(
             f"algorithms.{algorithm.label}: rounds exchange models, and "
             f"{algorithm.name} exchanges the gradients of each step, so all workers "

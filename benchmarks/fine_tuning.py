@@ -90,7 +90,7 @@ def losses(name: str, data: problem.Problem, start: tuple) -> list[float]:
 
 
 def main() -> None:
-    """Print the table of docs/choose.md."""
+    """Print the table of benchmarks/README.md."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("algorithms", nargs="*", default=[*OPTIONS])
     names = parser.parse_args().algorithms

@@ -52,18 +52,19 @@ html_css_files = ["site.css"]
 mathjax_path = "mathjax.js"
 
 SIDEBAR = {
-    "Start": "install tutorials/first_transform tutorials/first_comparison "
+    "Guide: your loop": "install your_script choose per_worker adopt local_training "
+    "checkpoints",
+    "Guide: experiments": "own_task runs sweeps federated asynchrony theory",
+    "Tutorials": "tutorials/first_transform tutorials/first_comparison "
     "tutorials/notebook tutorials/first_study tutorials/paper tutorials/sites",
-    "Train": "your_script choose per_worker adopt local_training fine_tuning "
-    "checkpoints trainers own_task runs sweeps gossip federated errors "
-    "own_algorithm theory",
-    "Scale": "processes slurm cloud elastic asynchrony islands stores activations "
-    "overlap wire planning networks gpu_traffic",
-    "Reference": "algorithms compressors configs costs commands api glossary",
+    "Reference": "api algorithms compressors configs commands errors glossary",
+    "Reference: training": "recipes trainers other_systems fine_tuning chains workers "
+    "overlap gossip activations own_algorithm",
+    "Reference: clusters": "processes slurm cloud elastic islands stores",
+    "Reference: costs": "costs wire planning tune networks gpu_traffic",
     "Project": "../experiments/README upgrading ../CHANGELOG ../CONTRIBUTING",
 }
 BELOW = {
-    "docs/adopt": "other_systems",
     "docs/islands": "tutorials/islands",
     "CONTRIBUTING": "MAINTAINING benchmarks/README",
     "benchmarks/README": "../docs/gpt2 ../docs/network_lab gpu_kernels trainers/README "

@@ -150,7 +150,7 @@ the optimizer included:
   8d(n-1)/n bytes, {dense:.1f} MB.
 - **Growth**: bytes with 1,024 workers, relative to those with 8.
 - **Memory** is the temporary memory on CPUs, in copies of the parameters, if the state is donated
-  (60 MiB in six buckets, {workers} workers). To see what fits on a GPU, use [`what-if`](choose.md#memory).
+  (60 MiB in six buckets, {workers} workers). To see what fits on a GPU, use [`what-if`](gpu_traffic.md#what-fits).
 - **Compile time** for 300 leaves, relative to `optax.adam` after `lax.pmean`; **flat** is the
   same with `bagua_jax.flattened`.
 

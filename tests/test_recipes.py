@@ -72,9 +72,8 @@ def test_the_recipes_page_is_up_to_date_and_lists_every_program():
     for name in files:
         imported = re.findall(r"^(?:import|from) (\w+)", text_of(name), re.MULTILINE)
         assert not files & {*imported}, name
-    for file in PAGE["PAGES"]:
-        written = (FOLDER.parent / file).read_text(encoding="utf-8")
-        assert written == PAGE["page"](file), "run `python docs/recipes`"
+    written = PAGE["PAGE"].read_text(encoding="utf-8")
+    assert written == PAGE["page"](), "run `python docs/recipes`"
 
 
 @pytest.mark.release_except("jit", "fsdp")

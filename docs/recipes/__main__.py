@@ -11,15 +11,16 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 _START = "| your loop | notes |\n|---|---|\n"
-PAGES = {
-    "adopt.md": (
+PAGE = HERE.parent / "recipes.md"
+TABLES = {
+    "## Steps with `jit`": (
         "jit nnx equinox_module linen scan micro_batches diffusion reinforcement gpt2 "
         "mixed_precision explicit_mesh fsdp lora experts two_processes checkpoints "
         "evaluation"
     ).split(),
-    "per_worker.md": ["accumulation", "shard_map", "pmap", "pmap_reinforcement"],
+    "## Steps for one worker": "accumulation shard_map pmap pmap_reinforcement".split(),
 }
-ORDER = [name for names in PAGES.values() for name in names]
+ORDER = [name for names in TABLES.values() for name in names]
 
 
 def plain(program: str) -> str:
@@ -42,17 +43,22 @@ def count(program: str) -> int:
     return len(re.findall(changed, program, re.MULTILINE))
 
 
-def page(file: str) -> str:
-    """Return a page with a new table of the programs."""
-    table = ""
-    for name in PAGES[file]:
-        program = (HERE / f"{name}.py").read_text(encoding="utf-8")
-        title, *text = (ast.get_docstring(ast.parse(program)) or "").splitlines()
-        notes = " ".join(text).strip()
-        table += f"| [{title.rstrip('.')}](recipes/{name}.py) | {notes} |\n"
-    before, start, rest = (HERE.parent / file).read_text("utf-8").partition(_START)
-    _, blank, after = rest.partition("\n\n")  # the table may end the page
-    return before + start + table + blank[1:] + after
+def page() -> str:
+    """Return the page of recipes, with a new table below each heading."""
+    text = PAGE.read_text("utf-8")
+    for heading, names in TABLES.items():
+        start = text.index(_START, text.index(heading)) + len(_START)
+        rest = re.sub(r"\A(\|.*\n)*", "", text[start:])
+        text = text[:start] + "".join(map(_row, names)) + rest
+    return text
+
+
+def _row(name: str) -> str:
+    """Describe a program with its docstring."""
+    program = (HERE / f"{name}.py").read_text(encoding="utf-8")
+    title, *text = (ast.get_docstring(ast.parse(program)) or "").splitlines()
+    notes = " ".join(text).strip()
+    return f"| [{title.rstrip('.')}](recipes/{name}.py) | {notes} |\n"
 
 
 def _body(program: str) -> list[str]:
@@ -62,5 +68,4 @@ def _body(program: str) -> list[str]:
 
 
 if __name__ == "__main__":
-    for file in PAGES:
-        (HERE.parent / file).write_text(page(file), encoding="utf-8")
+    PAGE.write_text(page(), encoding="utf-8")

@@ -1,6 +1,6 @@
 """FSDP: parameters sharded over the workers.
 
-It compresses both [gradients and weights](#sharded-parameters).
+It compresses both [gradients and weights](adopt.md#sharded-parameters).
 """
 
 import jax

@@ -1,8 +1,8 @@
 """`jax.shard_map` by hand.
 
 A loss may end in `lax.pmean`, but needs a second one before `out_specs=P()`.
-If the algorithm keeps state for each
-worker, such as error feedback, use [`data_parallel`](#one-program-per-worker) instead.
+If the algorithm keeps state for each worker, such as error feedback, use
+[`data_parallel`](per_worker.md) instead.
 """
 
 import jax

@@ -41,7 +41,7 @@ class TuneCommand(base.OnConfig):
     (on CPUs), the background, and hierarchies (with --cluster). With --target,
     compressors and communication intervals are searched as well, for the shortest
     predicted time to reach the target. Short trial runs measure how many steps that
-    takes. See docs/sweeps.md.
+    takes. See docs/tune.md.
 
     Attributes:
         network: Network between the nodes: a preset such as 10gbit, ib400 or wan, or a

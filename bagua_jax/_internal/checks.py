@@ -113,10 +113,7 @@ def params_for(
 def pair_of(result: Any, like: Any, caller: str, first: str) -> tuple[Any, Any]:
     """Check that a step has returned a tree ``like``, named ``first``, and a state."""
     has_other_length = isinstance(result, tuple | list) and len(result) != 2
-    is_one_array = isinstance(result, jax.Array) and not (
-        hasattr(like, "shape") and result.shape == (2, *like.shape)  # a stacked pair
-    )
-    if isinstance(result, Mapping | None) or is_one_array or has_other_length:
+    if isinstance(result, Mapping | jax.Array | None) or has_other_length:
         raise ValueError(
             f"{caller}: step must return the pair ({first}, state); got "
             f"{structures.describe(result)}."

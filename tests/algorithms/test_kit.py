@@ -1,5 +1,6 @@
 """The builders assemble every algorithm, ours and a user's, in the same way."""
 
+import dataclasses
 import functools
 import pickle
 import re
@@ -191,3 +192,51 @@ def test_the_maintainers_page_has_the_way_of_a_gradient(monkeypatch):
     page = (Path(__file__).parents[2] / "MAINTAINING.md").read_text("utf-8")
     table = page.partition("### From `update` to")[2].partition("\n### ")[0]
     assert re.findall(r"(?m)^\| `(.*?)` \| `(\w+)` \|", table) == ours
+
+
+def first_update(tx, updates, params):
+    def update(g, x):
+        return tx.update(g, tx.init(x), x)[0]
+
+    return jax.jit(jax.vmap(update, axis_name="w"))(updates, params).tolist()
+
+
+def test_the_function_of_a_compressor_need_not_be_hashable():
+    top = compressors.topk(0.5)
+
+    @dataclasses.dataclass
+    class Clipped:
+        bound: float
+
+        def __call__(self, key, x, state):
+            return top.compress(key, x.clip(max=self.bound), state)
+
+    codec = top._replace(compress=Clipped(3.0))
+    tx = algorithms.compressed_mean(codec, axis_name="w", plan="all_gather")
+    g = np.float32([[1, 5], [2, 0]])
+    assert first_update(tx, g, g) == [[1, 1.5]] * 2
+
+
+@pytest.mark.parametrize(("model_copy", "move"), [("last", 1), (None, 0)])
+def test_models_stay_personal_without_model_copy(model_copy, move):
+    def init(params):
+        return {"count": jnp.int32(0), "last": params}
+
+    def step(x, state, plan):
+        progress = optax.tree.sub(x, state["last"])
+        x += (jax.lax.pmean(progress, "w") - progress) / 2
+        return x, {"count": state["count"] + 1, "last": x}
+
+    tx = weights.transform("personal", init, step, "w", model_copy=model_copy)
+    models = np.float32([[0], [4]])
+    assert first_update(tx, 0 * models, models) == [[move], [-move]]
+
+
+def test_a_step_that_returns_one_array_is_refused_even_if_it_unpacks():
+    def step(g, state, params, plan):
+        return jnp.stack([g, state])
+
+    tx = gradients.transform("stacked", jnp.zeros_like, step, "w")
+    g = np.float32([[1], [3]])
+    with pytest.raises(ValueError, match="step must return the pair"):
+        first_update(tx, g, g)

@@ -1,6 +1,9 @@
 """Tasks with a random key and a model state, and tasks made from a model."""
 
 import dataclasses
+import gc
+import tracemalloc
+import weakref
 
 import jax
 import jax.numpy as jnp
@@ -532,3 +535,39 @@ def test_a_sown_loss_is_refused_and_other_variables_stay():
     params, state = task.params_and_state(key)
     _, new = task.loss_and_state(params, task.data(0, 1).train, state, key)
     assert [*state] == ["kept"] and jax.tree.structure(new) == jax.tree.structure(state)
+
+
+@pytest.mark.parametrize("loss", [None, lambda outputs, y: outputs.sum()])
+@pytest.mark.parametrize(
+    ("dtype", "last"), [("uint16", 3), ("int16", 3), ("int16", -100), ("float16", 0.5)]
+)
+def test_a_mapped_file_is_not_copied(tmp_path, dtype, last, loss):
+    y = np.memmap(tmp_path / "train.bin", dtype, "w+", shape=(2**14, 2**10))
+    y[-1, -1] = last
+    x = y.view("uint16")
+    tracemalloc.start()
+    try:
+        task = from_model(nn.Embed(4, 4), x, y, test=(x[:2], y[:2]), loss=loss)
+        data = task.data(0, 2)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < y.size / 2 and np.shares_memory(data.train["y"], y)
+    assert bool(task.weight) == (last == -100 and loss is None)
+
+
+@pytest.mark.parametrize("last", [-100, -1, 4])
+def test_classes_are_checked_up_to_the_last_row(last):
+    y = np.full((2**11, 2**10), -100, np.int8)
+    y[-1, -2:] = (last if last == -100 else 0), last
+    with pytest.raises(ValueError, match="classes must be from 0 to 3"):
+        from_model(nn.Embed(4, 4), y, y)
+
+
+def test_a_task_that_is_dropped_frees_its_data():
+    x = np.ones((10, 3), np.float32)
+    alive = weakref.ref(x)
+    from_model(nn.Dense(2), x, np.arange(10) % 2)
+    del x
+    gc.collect()
+    assert alive() is None

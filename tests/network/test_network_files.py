@@ -240,3 +240,12 @@ def test_decimal_commas_of_one_column_settle_the_points_of_another(
         return (tmp_path / f"{text}.yaml").read_text()
 
     assert saved(cell) == saved(clean)
+
+
+def test_a_list_in_a_table_of_links_is_no_decimal_comma(tmp_path):
+    (path := tmp_path / "links.csv").write_text(
+        'from,to,latency (ms),Mbit/s,gpus\na,b,12.345,100,"0,1"\nb,a,1.250,100,"2,3"\n'
+    )
+    np.testing.assert_allclose(
+        network.load(path).latency, [[0, 12.345e-3], [1.25e-3, 0]]
+    )

@@ -1,4 +1,4 @@
-"""``jax.grad`` passes through training, as it did in version 0.1.0."""
+"""``jax.grad`` passes through training."""
 
 import jax
 import jax.numpy as jnp

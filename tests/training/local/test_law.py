@@ -150,7 +150,7 @@ LAWFUL = {
     "class weights": lambda w, x: (
         errors(w, x) / jnp.bincount(labels(x), length=5)[labels(x)]
     ).sum(),
-    "sorted features": lambda w, x: jnp.sort(x @ w, 1).cumsum(1)[:, 2].sum(),
+    "sorted features": lambda w, x: jnp.sin(jnp.sort(x @ w, 1).cumsum(1)).sum(),
     "repeated": lambda w, x: errors(w, jnp.repeat(x, 2, 0)).sum(),
     "tiled": lambda w, x: errors(w, jnp.tile(x, (2, 1))).sum(),
     "flattened": lambda w, x: (x @ w).reshape(-1).reshape(len(x), 5)[:, 1].sum(),

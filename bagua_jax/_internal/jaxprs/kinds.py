@@ -90,6 +90,9 @@ EXTREMES = _names("reduce_and reduce_max reduce_min reduce_or")
 REDUCTIONS = EXTREMES | _names("argmax argmin reduce reduce_prod reduce_sum reduce_xor")
 """They remove the axes along which they combine."""
 
+SCATTERED_SUMS = _names("scatter-add scatter-sub")
+"""They add each update to an indexed element of the first input, with a sign."""
+
 CUMULATIVE = _names("cumlogsumexp cummax cummin cumprod cumsum")
 
 WINDOWS = _names("reduce_window reduce_window_max reduce_window_min reduce_window_sum")

@@ -135,9 +135,10 @@ def local_training(
 
         **The law** needs two traces of the step. A step that cannot be traced with the
         whole batch runs as written. Micro-batches are made of a worker's own rows, so
-        the law holds for them up to the order of the batch. ``arange(B) / B``, as for
+        the law holds for them up to the order of the batch: if each one stands for a
+        domain, give the domains an axis of their own. ``arange(B) / B``, as for
         stratified times, covers its whole range on each worker. An extreme over rows is
-        that of the worker's rows.
+        that of the worker's rows. A callback is assumed to treat each row alone.
 
         **A shard_map over the workers' axis** runs all its shards inside each of the n
         workers, so a shard has n times fewer examples. Statistics of one shard are

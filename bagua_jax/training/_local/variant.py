@@ -187,6 +187,9 @@ class Variant:
         inputs = settings.divide(signature)
         args, _ = form.unflatten(types)
         params = layout.params if layout else self._find_params(given, args)
+        if settings.written_for == "pmap":
+            n = settings.workers.shape[0]
+            own_rows.require_one_copy(step, given, form, inputs, n)
         traced, ordinary = tracing.trace_own_rows(step, given, form, inputs)
         traced, whole, find_totals = own_rows.find(
             traced,

@@ -58,6 +58,7 @@ class Fact(NamedTuple):
         growth: of a place or a constant, the power of the rows that it grows with.
         is_sized: whether it is noise or a constant that the number of rows has scaled.
         stride: if it is ``stride * arange(...)`` or one entry of that; otherwise 0.
+        steps: the length of that ``arange``, in the trace with fewer rows.
         is_constant: whether no input and no random draw reaches it.
         is_listed: whether it is a constant with several entries, such as ``[1, -1]``.
         is_zero: whether it is the integer 0, from which a loop may count.
@@ -74,6 +75,7 @@ class Fact(NamedTuple):
     growth: int = 0
     is_sized: bool = False
     stride: int = 0
+    steps: int = 0
     is_constant: bool = False
     is_listed: bool = False
     is_zero: bool = False

@@ -12,7 +12,7 @@ from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._rows.facts import Fact, Meets, Running
 
 CARRIED = "carries a value from row to row"
-_SUMS = "add", "add_any", "sub", "scatter-add"
+_SUMS = "add", "add_any", "sub", *kinds.SCATTERED_SUMS
 _EXTREMES = "and", "max", "min", "or"
 
 

@@ -26,7 +26,7 @@ from bagua_jax.training._rows.orders import BY_PLACE
 
 PAIRED = "pairs each row with the other rows"
 _REDUCED = "reduces the rows, and is no sum, maximum or minimum"
-_GROUPED = "treats parts of the batch differently, or pairs their rows"
+GROUPED = "treats parts of the batch differently, or pairs their rows"
 _OF_SHARD = "uses a sum over one shard's rows before the shards have added it up"
 _AXES = "axes", "axis", "dimension", "dimensions"  # names of parameters
 _ALONG_AN_AXIS = kinds.REDUCTIONS | kinds.CUMULATIVE | {"rev", "sort", "top_k"}
@@ -34,8 +34,10 @@ _CUTS = "slice", "split", "concatenate", "pad", "tile"
 _WINDOWS = "dynamic_slice", "dynamic_update_slice"
 _MAKE_ROWS = "broadcast_in_dim", "random_split", "rng_bit_generator", "tile"
 _IN_LOOPS = kinds.COPIES | {"add_any", "broadcast_in_dim", "gather", *_WINDOWS}
-_LINEAR = kinds.MOVES | kinds.SIGNED_SUMS | {"reduce_sum", "scatter-add", "select_n"}
+_LINEAR = kinds.MOVES | kinds.SIGNED_SUMS | kinds.SCATTERED_SUMS
+_LINEAR |= {"reduce_sum", "select_n"}
 _COMPLETING = kinds.PSUMS | {"pmax", "pmin", "reduce_scatter", "all_gather"}
+_EQUINOX_TESTS = "unvmap_all", "unvmap_any", "unvmap_max"  # as in its error_if
 _BETWEEN_SHARDS = "ppermute", "all_to_all"
 
 
@@ -69,6 +71,8 @@ def read(
     """
     name = eqn.primitive.name
     made = list(map(pairs.row_dimensions, eqn.outvars, twin.outvars))
+    if any(map(is_ref, eqn.invars)) and forms.nested(eqn) is None:
+        _require_whole_access(eqn, twin, context)
     if not any(made) and all(x is PLAIN or x is CONSTANT for x in xs):
         return [_without_rows(eqn, xs)] * len(made), NO_ROLE
     if any(len(dims) > 1 for dims in made):
@@ -76,7 +80,7 @@ def read(
     if name == "iota":
         counts_rows = eqn.params["dimension"] in made[0] and not _is_tag(eqn)
         listed = CONSTANT._replace(order=Order(), is_listed=True)
-        return [places.COUNTING if counts_rows else listed], NO_ROLE
+        return [_counting(eqn, places.COUNTING) if counts_rows else listed], NO_ROLE
     if name == "random_fold_in":  # a place only makes another key
         xs = [x._replace(place=None) for x in xs]
     if any(x.place for x in xs) and len(made) == 1 and places.stays_place(eqn, xs):
@@ -100,9 +104,28 @@ def read(
         is_sized = (is_noise or base.is_constant) and any(x.is_sized for x in xs)
         result = base._replace(order=order, group=group, is_sized=is_sized)
         results.append(_interned(result))
-    if action is Action.SUM and name == "scatter-add":
+    if action is Action.SUM and name in kinds.SCATTERED_SUMS:
         terms = (2,)
     return results, Role(action, terms, indices)
+
+
+def is_ref(var: Any) -> bool:
+    """Return whether a variable is a ``jax.Ref``."""
+    return hasattr(var.aval, "inner_aval")
+
+
+def _require_whole_access(eqn: Any, twin: Any, context: Context) -> None:
+    """Refuse a sum or an index through a ``jax.Ref``, whose contents are not known."""
+    variables = [*eqn.invars, *eqn.outvars], [*twin.invars, *twin.outvars]
+    has_rows = any(map(pairs.row_dimensions, *variables))
+    is_whole = len(set(map(shape_of, variables[0]))) == 1 and len(eqn.invars) <= 2
+    is_written = eqn.primitive.name != "get"
+    if (has_rows and not is_whole) or (context.is_in_loop and is_written):
+        raise Meets("combines rows through a jax.Ref")
+
+
+def _counting(iota: Any, x: Fact) -> Fact:
+    return x._replace(steps=shape_of(iota.outvars[0])[iota.params["dimension"]])
 
 
 def _interned(x: Fact) -> Fact:
@@ -117,7 +140,7 @@ def _without_rows(eqn: Any, xs: Sequence[Fact]) -> Fact:
     if any(x.growth or x.stride for x in xs) and len(eqn.outvars) == 1:
         return _interned(places.of_numbers(eqn, xs))
     if name == "iota":
-        return CONSTANT._replace(is_listed=True, stride=1)
+        return _counting(eqn, CONSTANT._replace(is_listed=True, stride=1))
     if name in kinds.COPIES and xs[0].is_zero:
         return xs[0]
     is_listed = name in kinds.JOINS or any(x.is_listed for x in xs)
@@ -140,6 +163,7 @@ def _on_rows(
     given = list(map(pairs.row_dimensions, eqn.invars, twin.invars))
     if not any(given):
         is_new = name in _MAKE_ROWS or not xs or forms.is_generator(eqn)
+        is_new |= "callback" in name
         if any(made) and not is_new:
             raise Meets("takes as many entries of an array as there are rows")
         return Action.APART
@@ -206,7 +230,11 @@ def along(
         raise Meets(_REDUCED if name in kinds.REDUCTIONS else BY_PLACE)
     if name == "dot_general":
         is_summed = dim in params["dimension_numbers"][0][operand]
-        return Action.SUM if is_summed else Action.APART
+        is_any = eqn.outvars[0].aval.dtype == bool
+        total = Action.EXTREME if is_any else Action.SUM
+        return total if is_summed else Action.APART
+    if name in _EQUINOX_TESTS:
+        return Action.EXTREME if not shape_of(eqn.outvars[0]) else Action.APART
     if name == "conv_general_dilated":
         if dim in params["dimension_numbers"][operand][2:]:
             raise Meets(BY_PLACE)
@@ -240,14 +268,28 @@ def _along_scatter(
         is_indexed = operand == 0 and dim in numbers.scatter_dims_to_operand_dims
         if is_indexed and dim in numbers.inserted_window_dims and not has_own_index:
             raise Meets("writes to rows by indices")
+        if operand == 0 and _writes_a_part(eqn, dim):
+            raise Meets(BY_PLACE)
         return Action.APART
     if operand == 2 and dim in numbers.update_window_dims:
         raise Meets(BY_PLACE)
-    if name == "scatter-add":
+    if name in kinds.SCATTERED_SUMS:
         return Action.SUM
+    if name == "scatter" and eqn.params["update_jaxpr"] is not None:  # .at[].apply
+        raise Meets(_REDUCED)
     if name in ("scatter", "scatter-max", "scatter-min") and not _is_tag(eqn):
         return Action.EXTREME  # the copies of a row write the same values
     raise Meets(_REDUCED)
+
+
+def _writes_a_part(eqn: Any, dim: int) -> bool:
+    """Return whether the window of a scatter is shorter than this dimension."""
+    numbers = eqn.params["dimension_numbers"]
+    shape, updates = shape_of(eqn.invars[0]), shape_of(eqn.invars[2])
+    single = {*numbers.inserted_window_dims, *numbers.operand_batching_dims}
+    windowed = [d for d in range(len(shape)) if d not in single]
+    window = dict(zip(windowed, numbers.update_window_dims, strict=True))
+    return dim in window and updates[window[dim]] < shape[dim]
 
 
 def _is_tag(eqn: Any) -> bool:
@@ -274,11 +316,20 @@ def _own_indices(eqn: Any, twin: Any, xs: Sequence[Fact]) -> tuple[int, ...]:
         is_whole = all(shape_of(eqn.invars[1])[d] == shape[dims[0]] for d in counted)
         is_own = places.indexes_own_row(xs[1], columns.index(dims[0]))
         return (1,) if is_own and is_whole else ()
-    window = shape_of(eqn.outvars[0] if name == "dynamic_slice" else eqn.invars[1])
+    window, other = (
+        shape_of(e.outvars[0] if name == "dynamic_slice" else e.invars[1])
+        for e in (eqn, twin)
+    )
     first = len(xs) - len(shape)
+    # With more rows, either the loop or its window must grow.
+    dims = [d for d in dims if xs[first + d].place or window[d] != other[d]]
     if xs[0].group is not None:
         dims = [*dims, xs[0].group]
-    return tuple(first + d for d in dims if xs[first + d].stride == window[d])
+
+    def visits_all(index: Fact, d: int) -> bool:
+        return index.stride == window[d] and index.steps * window[d] == shape[d]
+
+    return tuple(first + d for d in dims if visits_all(xs[first + d], d))
 
 
 # --- the order of the rows, and their groups ---
@@ -390,16 +441,16 @@ def _group(
         operands = zip(xs, eqn.invars, strict=True)
         if any(y.is_listed and size in shape_of(v) for y, v in operands):
             if name in ("mul", "div", "dot_general", "select_n"):
-                raise Meets(_GROUPED)
+                raise Meets(GROUPED)
         action = along(eqn, operand, x.group, has_own_index, True)
         if action is not Action.APART:
             if has_rows:
-                raise Meets(_GROUPED)
+                raise Meets(GROUPED)
             continue
         dim = dimensions.follow(eqn, operand, x.group, shape)
         is_whole = dim is not None and shape[dim] == size
         if name in kinds.SLICES | kinds.JOINS and not is_whole:
-            raise Meets(_GROUPED)
+            raise Meets(GROUPED)
         found = int(dim) if dim is not None and is_whole else found
     return found
 

@@ -39,7 +39,7 @@ def of_constant(few: Any, more: Any, dimension: int) -> Fact:
         is_false = few.dtype == bool and not long.any()
         return CONSTANT._replace(order=Order(), is_false=is_false)
     if long.size == len(long) and (long.ravel() == np.arange(len(long))).all():
-        return COUNTING
+        return COUNTING._replace(steps=len(short))
     if len(short) and np.array_equal(long, np.resize(short, long.shape)):
         return CONSTANT._replace(order=Order(rows=Fraction(len(long))))
     steps = np.diff(np.float64(long), axis=0)
@@ -52,7 +52,7 @@ def of_constant(few: Any, more: Any, dimension: int) -> Fact:
 def is_spread(fact: Fact, var: Any) -> bool:
     """Return whether a place spreads the rows evenly over a fixed range."""
     assert fact.place is not None
-    return _is_float(var) and not fact.growth and not fact.place.is_stepped
+    return is_float(var) and not fact.growth and not fact.place.is_stepped
 
 
 def stays_place(eqn: Any, xs: Sequence[Fact]) -> bool:
@@ -87,7 +87,7 @@ def _result(eqn: Any, xs: Sequence[Fact], has_rows: bool) -> Fact:
     order = Order() if has_rows else None
     cases = xs[1:] if name == "select_n" and all(x.place for x in xs[1:]) else xs
     is_stepped = any(x.place and x.place.is_stepped for x in cases) or name in _STEPS
-    is_stepped |= not _is_float(result) and any(map(_is_float, eqn.invars))
+    is_stepped |= not is_float(result) and any(map(is_float, eqn.invars))
     if name not in _KEEP_GROWTH | {"mul", "div", "rem"}:
         is_stepped |= any(x.growth for x in xs)
     place = Place(is_stepped)
@@ -109,7 +109,7 @@ def of_numbers(eqn: Any, xs: Sequence[Fact]) -> Fact:
     stride = 0
     if name in _KEEP_VALUES:
         stride = xs[0].stride
-    elif name == "mul" and not _is_float(eqn.outvars[0]):
+    elif name == "mul" and not is_float(eqn.outvars[0]):
         numbers = [v.val for v in eqn.invars if isinstance(v, Literal)]
         is_multiple = len(numbers) == 1 and not np.shape(numbers[0])
         stride = max(x.stride for x in xs) * int(numbers[0]) if is_multiple else 0
@@ -117,6 +117,7 @@ def of_numbers(eqn: Any, xs: Sequence[Fact]) -> Fact:
     return Fact(
         growth=max(-_LARGEST_GROWTH, min(_growth(eqn, xs), _LARGEST_GROWTH)),
         stride=stride,
+        steps=max(x.steps for x in xs) if stride else 0,
         is_constant=all(x.is_constant for x in xs),
         is_false=name == "lt" and xs[0].stride > 0 and is_zero[1],
     )
@@ -135,10 +136,10 @@ def _growth(eqn: Any, xs: Sequence[Fact]) -> int:
     growths = [x.growth for x in xs]
     has_place = any(x.place for x in xs)
     # Of a number without a place, only these operations keep a worker's own value.
-    is_exact = all(map(_is_float, eqn.outvars)) or not any(map(_is_float, eqn.invars))
+    is_exact = all(map(is_float, eqn.outvars)) or not any(map(is_float, eqn.invars))
     if name == "mul":
         return sum(growths)
-    if name == "div" and (has_place or _is_float(eqn.outvars[0])):
+    if name == "div" and (has_place or is_float(eqn.outvars[0])):
         return growths[0] - growths[1]
     if not has_place:
         return growths[0] if name in _KEEP_VALUES and is_exact else 0
@@ -154,8 +155,9 @@ def _counts(x: Fact) -> bool:
 def _joins_columns(eqn: Any) -> bool:
     shapes = list(map(shape_of, eqn.invars))
     is_last = eqn.params["dimension"] == len(shapes[0]) - 1
-    return is_last and all(x[-1] == 1 for x in shapes) and not _is_float(eqn.invars[0])
+    return is_last and all(x[-1] == 1 for x in shapes) and not is_float(eqn.invars[0])
 
 
-def _is_float(var: Any) -> bool:
+def is_float(var: Any) -> bool:
+    """Return whether a variable holds floating-point numbers."""
     return jnp.issubdtype(getattr(var.aval, "dtype", bool), jnp.floating)

@@ -160,7 +160,7 @@ class _Reader:
                 reading.counters[k] = loops.counters(form, xs)
                 return _over_rows(both, eqn, twin, xs, run, context)
             case forms.Scan():
-                return _scan(form, xs, run)
+                return _scan(form, eqn, xs, run)
             case forms.While():
                 of_test, of_body, carry = form.split(xs)
                 while True:
@@ -228,7 +228,7 @@ def _operation(
             problem = Problem(str(error), (eqn,), next(_NUMBERS))
     elif not problem.equations:  # that of a constant, or of a loop's input
         problem = problem.inside(eqn)
-    if any(hasattr(v.aval, "inner_aval") for v in eqn.invars):
+    if any(map(operations.is_ref, eqn.invars)):
         raise RowsMeet(problem)
     return [Fact(problem=problem)] * len(eqn.outvars), NO_ROLE
 
@@ -288,12 +288,18 @@ def _stacked(x: Fact, is_of_groups: bool) -> Fact:
     return x._replace(group=group if x.group is None else x.group + 1)
 
 
-def _scan(form: forms.Scan, xs: list[Fact], run: Any) -> list[Fact]:
+def _are_weights(x: Fact, var: Any) -> bool:
+    """Return whether a loop scans numbers that the program lists, one for each part."""
+    return x.is_listed and x.order is None and places.is_float(var)
+
+
+def _scan(form: forms.Scan, eqn: Any, xs: list[Fact], run: Any) -> list[Fact]:
     """Read a loop whose length does not depend on the rows."""
     consts, carry, scanned = form.split(xs)
+    is_of_groups = any(x.group == 0 for x in scanned)
     counters = loops.counters(form, xs)
     for k in counters:
-        carry[k] = CONSTANT._replace(stride=1)
+        carry[k] = CONSTANT._replace(stride=1, steps=form.length)
     while True:
         (results,) = run(consts + carry + list(map(_sliced, scanned)))
         new = [
@@ -303,9 +309,10 @@ def _scan(form: forms.Scan, xs: list[Fact], run: Any) -> list[Fact]:
         if new == carry:
             break
         carry = new
-    is_of_groups = any(x.group == 0 for x in scanned)
+    if is_of_groups and any(map(_are_weights, scanned, form.split(eqn.invars)[2])):
+        return [_failed(operations.GROUPED)] * len(results)
     stacks = [_stacked(x, is_of_groups) for x in results[len(carry) :]]
-    return [x._replace(stride=0) if x.stride else x for x in carry] + stacks
+    return [x._replace(stride=0, steps=0) if x.stride else x for x in carry] + stacks
 
 
 def _over_rows(
@@ -323,7 +330,7 @@ def _over_rows(
     carry = []
     for k, (x, var) in enumerate(zip(first, eqn.outvars, strict=False)):
         if k in counters:
-            carry.append(places.COUNTING._replace(order=None))
+            carry.append(places.COUNTING._replace(order=None, steps=form.length))
         elif x.problem or x.order or loops.is_key(var):
             carry.append(x._replace(is_constant=False))
         else:

@@ -39,7 +39,7 @@ _SCALED_BY: dict[str, slice] = {
     **dict.fromkeys("reduce_window_sum select_and_scatter_add".split(), _FIRST),
     **dict.fromkeys("all_gather all_to_all ppermute reduce_scatter".split(), _FIRST),
     **dict.fromkeys(("clamp", "complex", "max", "min"), _ALL),
-    **dict.fromkeys(("scatter", "scatter-add"), slice(0, 3, 2)),
+    **dict.fromkeys(("scatter", *kinds.SCATTERED_SUMS), slice(0, 3, 2)),
     "dynamic_update_slice": slice(2),
     "select_n": slice(1, None),
 }

@@ -3,6 +3,7 @@
 The oracle is the plain step on n copies of a worker's rows.
 """
 
+import equinox as eqx
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
@@ -173,6 +174,13 @@ LAWFUL = {
     "covariance": lambda w, x: jnp.linalg.slogdet(w + x.T @ x + 3 * jnp.eye(5))[1],
     "kernel": by_a_kernel,
     "callback": by_a_callback,
+    "subtracted": lambda w, x: (
+        jnp.ones(5).at[labels(x)].subtract(errors(w, x)) ** 2
+    ).sum(),
+    "any by a product": lambda w, x: (
+        errors(w, x).mean() * ((x[:, 0] > -9) @ (x[:, 1] < 9))
+    ),
+    "error_if": lambda w, x: errors(w, eqx.error_if(x, x > 99, "large")).sum(),
     "unused sort": lambda w, x: (jnp.sort(x, 0), errors(w, x).sum())[1],
 }
 
@@ -200,6 +208,12 @@ IN_GROUPS = {
     "neighbours": lambda w, x: jnp.diff(errors(w, x).reshape(-1, 2)).sum(),
     "sliced": sliced_micro_batches,
     "indexed": indexed_micro_batches,
+    "windows of two rows": lambda w, x: lax.fori_loop(
+        0,
+        len(x) // 2,
+        lambda i, s: s + errors(w, lax.dynamic_slice_in_dim(x, 2 * i, 2)).sum(),
+        0.0,
+    ),
 }
 
 
@@ -283,7 +297,51 @@ def summed_by_a_kernel(w, x):
     return errors(w, pl.pallas_call(add, shape, interpret=True)(x))
 
 
+def in_windows(count, size):
+    def loss(w, x):
+        def add(i, total):
+            rows = lax.dynamic_slice_in_dim(x, i * size(len(x)), size(len(x)))
+            return total + errors(w, rows).sum()
+
+        return lax.fori_loop(0, count(len(x)), add, 0.0)
+
+    return loss
+
+
+def weighted_in_a_loop(w, x):
+    parts = jnp.array([1.0, -1.0]), halves(w, x)
+    return lax.map(lambda part: part[0] * part[1].mean(), parts).sum()
+
+
+def into_a_ref_in_a_loop(w, x):
+    total = jax.new_ref(0.0)
+
+    def add(row):
+        total[...] += row.sum()
+
+    lax.map(add, x)
+    return errors(w, x).mean() * total[...]
+
+
+def into_a_ref_by_labels(w, x):
+    totals = jax.new_ref(jnp.zeros(5))
+    jax.ref.addupdate(totals, labels(x), x[:, 0])
+    return errors(w, x).mean() * totals[...].sum()
+
+
 MEETING = {
+    "built-in windows": in_windows(lambda rows: 9, lambda rows: 2),
+    "windows of a worker": in_windows(lambda rows: 3, lambda rows: 2),
+    "half of the windows": in_windows(lambda rows: 1, lambda rows: rows // 2),
+    "half of the rows": in_windows(lambda rows: rows // 2, lambda rows: 1),
+    "halves, weighted in a loop": weighted_in_a_loop,
+    "halves, set": weighted(lambda size: jnp.zeros(size).at[: size // 2].set(1)),
+    "first rows, set": weighted(lambda size: jnp.zeros(size).at[:2].set(1)),
+    "applied for each row": lambda w, x: (
+        w[0] @ jnp.ones(5).at[labels(x)].apply(jnp.sin)
+    ),
+    "ref in a loop": into_a_ref_in_a_loop,
+    "ref by labels": into_a_ref_by_labels,
     "halves": lambda w, x: jnp.subtract(*jnp.split(errors(w, x), 2)).mean(),
     "first half": lambda w, x: errors(w, x[: len(x) // 2]).mean(),
     "halves, reshaped": lambda w, x: (halves(w, x)[0] * halves(w, x)[1]).mean(),
@@ -353,6 +411,32 @@ def test_a_step_for_one_worker_runs_as_written():
     plain, state, own = descent(loss), {"params": W}, draw(4, 5)
     found = on_copies(plain, state, own, written_for="worker")
     assert off(found, jax.jit(plain)(state, own)[0], state) < 1e-5
+
+
+def test_rows_that_meet_in_the_workers_own_shards_need_another_axis():
+    mesh = make_mesh((2, 1))
+    roll = jax.shard_map(
+        lambda x: jnp.roll(x, 1, 0), mesh=mesh, in_specs=P("data"), out_specs=P("data")
+    )
+    step = wrap(descent(lambda w, x: errors(w, x + roll(x)).mean()), mesh, batch_axes=0)
+    with pytest.raises(ValueError, match="a mesh axis that no shard_map names"):
+        step({"params": W}, draw(16, 5))
+
+
+def test_a_state_that_is_replicated_for_pmap_is_refused():
+    step = wrap(descent(LAWFUL["sum"]), N, EVERY_STEP, written_for="pmap")
+    with pytest.raises(ValueError, match="Do not replicate it"):
+        step({"params": np.stack([W] * N)}, draw(N, 4, 5))
+    step({"params": W}, draw(N, 4, 5))
+
+
+def test_a_batch_between_the_parts_of_the_state_gets_a_cure():
+    def plain(params, x, moments):
+        return {"params": params["params"] - errors(W, x).mean()}, moments
+
+    step = wrap(plain, N, EVERY_STEP, params=lambda s: s[0])
+    with pytest.raises(ValueError, match="parts of the state first"):
+        step(({"params": W}, {"count": np.int32(0)}), draw(2 * N, 5))
 
 
 def test_a_step_that_accepts_only_a_workers_rows_runs_as_written():

@@ -48,7 +48,16 @@ def call(step: Callable[..., Any], state: Any, args: tuple, kwargs: dict) -> Any
                     "optional inputs by name: step(state, batch, key=key)."
                 )
             raise
-    result = step(*state, *args, **kwargs)
+    try:
+        result = step(*state, *args, **kwargs)
+    except Exception as error:
+        if succeeds(lambda: step(state[0], *args, *state[1:], **kwargs)):
+            error.add_note(
+                "local_training: the step gets the parts of the state first, and then "
+                "its inputs. Put its arguments into that order, as in "
+                "step(model, opt_state, x, y)."
+            )
+        raise
     if type(result) is not tuple or _is_like(result, state):
         return result
     size = len(state)

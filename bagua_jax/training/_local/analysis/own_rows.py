@@ -4,17 +4,18 @@ import math
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
 from jax.extend.core import Literal
 
 from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._exchange.dimensions import shape_of
-from bagua_jax.training._local.analysis import batches
+from bagua_jax.training._local.analysis import batches, calling, tracing
 from bagua_jax.training._local.analysis.batches import Input
-from bagua_jax.training._local.analysis.tracing import Traced
+from bagua_jax.training._local.analysis.tracing import Ordinary, Traced
 from bagua_jax.training._local.arrays.trees import Form
 from bagua_jax.training._rows.law import Lawful
-from bagua_jax.training._rows.pairs import RowsMeet
+from bagua_jax.training._rows.pairs import Problem, RowsMeet
 from bagua_jax.training.workers import Workers
 
 
@@ -75,13 +76,47 @@ def find(
         raise ValueError(
             f"local_training: each worker gets 1/{n} of the rows, so they may meet "
             f"only in sums, means and extremes. But {error.problem.describe()}. "
-            "If the step is right for any part of the batch, as with mixup or local "
-            'negatives, pass written_for="worker". It then runs as written, so each '
-            "part must hold whole pairs and graphs, and a size in the step must be "
-            "that of a part. If an input is a table, give it None in batch_axes. If "
-            "rows need the whole batch, use value_and_grad(exchange=...) instead."
+            f"{_as_written(error.problem, workers)} If an input is a table, give it "
+            "None in batch_axes. If rows need the whole batch, use "
+            "value_and_grad(exchange=...) instead."
         ) from None
     return OwnStep(traced._replace(jaxpr=law.jaxpr), lambda: whole, law.totals)
+
+
+def _as_written(problem: Problem, workers: Workers) -> str:
+    """Say how to run a step whose rows meet."""
+    cure = 'pass written_for="worker"'
+    around = map(forms.nested, problem.equations)
+    if any(isinstance(x, forms.ShardMap) and workers.axes[0] in x.axes for x in around):
+        # Otherwise each worker would divide its rows into the shards again.
+        cure = f"put the workers on a mesh axis that no shard_map names, and {cure}"
+    return (
+        "If the step is right for any part of the batch, as with mixup or local "
+        f"negatives, {cure}. It then runs as written: a sum counts only that part, "
+        "each part must hold whole pairs and graphs, and a size in the step must be "
+        "that of a part."
+    )
+
+
+def require_one_copy(
+    step: Callable[..., Any], state: Ordinary, form: Form, inputs: list[Input], n: int
+) -> None:
+    """Refuse a state that is still replicated for ``pmap``.
+
+    Raises:
+        ValueError: if all its arrays are [n, ...], and the step accepts one entry.
+    """
+    if n == 1 or any(t.shape[:1] != (n,) for t in state.types):
+        return
+    types = [jax.ShapeDtypeStruct(t.shape[1:], t.dtype) for t in state.types]
+    one, own = state._replace(types=types), [x.own for x in inputs]
+    if calling.succeeds(lambda: tracing.trace(step, one, form, own)):
+        raise ValueError(
+            'local_training: with written_for="pmap" the state must be one copy, but '
+            f"all its arrays have a first axis of length {n}. Do not replicate it. If "
+            'that axis belongs to the model, pass written_for="worker", and the batch '
+            "without its axis of devices."
+        )
 
 
 def _require_no_device_axis(

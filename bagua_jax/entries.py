@@ -72,8 +72,8 @@ class Sampling(NamedTuple):
 
     The algorithm runs on the round's workers alone, and must leave their models equal.
     Each worker keeps the worker-local fields of the state until its next round, except
-    for those that are named here. See docs/federated.md. A client's fields have the
-    same first value on all clients.
+    for those that are named here. See docs/federated_reference.md. A client's fields
+    have the same first value on all clients.
 
     A run checks after each round that the model and the server's fields are equal on
     all clients. It skips 16-bit parameters, because each client rounds them. It also

@@ -197,8 +197,8 @@ BASELINES = (
         "fedavg",
         {"local_steps": 10},
         "Wang et al., arXiv 2007.07481",
-        "The two are equal if all clients take equally many steps. docs/federated.md "
-        "has the code of FedNova.",
+        "The two are equal if all clients take equally many steps. "
+        "docs/federated_reference.md has the code of FedNova.",
         is_built_in=False,
     ),
     Baseline(

@@ -54,10 +54,10 @@ class Rounds:
 class Client:
     """The worker that takes a step, and where it is in its round.
 
-    A step gets it if it has a parameter ``client``; see docs/federated.md. Values are
-    numbers or scalar arrays. Outside of a config's run, the workers are all clients,
-    and each has size and weight 1. The step gets it inside ``optax.chain`` or a wrapper
-    too.
+    A step gets it if it has a parameter ``client``; see docs/federated_reference.md.
+    Values are numbers or scalar arrays. Outside of a config's run, the workers are all
+    clients, and each has size and weight 1. The step gets it inside ``optax.chain`` or
+    a wrapper too.
 
     With ``local_epochs``, a step may communicate or call ``worker_key`` only inside
     :meth:`at_end`. Its argument ``local_steps`` stands for :attr:`steps` in arithmetic;

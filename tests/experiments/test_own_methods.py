@@ -355,7 +355,7 @@ def test_epochs_name_the_cost_of_second_gradients(lab, plain):
 
 @pytest.mark.release
 def test_the_page_shows_the_table_of_its_method(lab, plain, monkeypatch):
-    page = Page("docs/federated.md")
+    page = Page("docs/federated_reference.md")
     (lab.root / "fednova.py").write_text(page.code("fednova.py"))
     monkeypatch.syspath_prepend(lab.root)
     monkeypatch.chdir(lab.root)

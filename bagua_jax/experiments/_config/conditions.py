@@ -83,7 +83,7 @@ class Conditions:
             label (in `dirichlet(0.3)` the last workers get the leftovers), or
             `balanced` so that workers have equally long samples in each step. Into
             clients of any size: `natural`, `dirichlet_classes(0.5)`, `shards(2)`, or a
-            custom package.module:function. See docs/federated.md.
+            custom package.module:function. See docs/federated_reference.md.
         steps: Number of optimizer steps.
         epochs: Passes over the training data, instead of `steps`.
         rounds: Number of rounds, instead of `steps`. A round is a worker's steps up to

@@ -46,7 +46,7 @@ from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.primitives.collectives import all_gather
 
-_CURE = "Let its step ask for client; see docs/federated.md."
+_CURE = "Let its step ask for client; see docs/federated_reference.md."
 _LENGTH = 64  # of the trial's vector
 _ROUND = 5  # of the trial; not 0, so that a counter that restarts shows
 

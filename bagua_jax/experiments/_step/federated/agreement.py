@@ -73,5 +73,5 @@ def require_equal(roles: Roles, unequal: ArrayLike) -> None:
     raise RunError(
         f"a round of {roles.run.algorithm.name} leaves {leaf.path} different on its "
         f"clients, so the server has none. {cure} Take counts, keys and weights from "
-        "the step's argument client; see docs/federated.md."
+        "the step's argument client; see docs/federated_reference.md."
     )

@@ -59,7 +59,7 @@ def checked_round(
         raise ConfigError(
             f"weighting: the config weights clients by size, and {run.algorithm.name} "
             "never reads client.weight. Write weighting: equal, or average with "
-            "client.mean; see docs/federated.md."
+            "client.mean; see docs/federated_reference.md."
         )
     if source.has_whole and not source.feed.is_equal and task.init_state:
         raise ConfigError(

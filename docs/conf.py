@@ -57,11 +57,13 @@ SIDEBAR = {
     "Guide: experiments": "own_task runs sweeps federated asynchrony theory",
     "Tutorials": "tutorials/first_transform tutorials/first_comparison "
     "tutorials/notebook tutorials/first_study tutorials/paper tutorials/sites",
-    "Reference": "api algorithms compressors configs commands federated_reference "
-    "errors glossary",
+    "Reference": "api algorithms compressors configs commands errors glossary",
+    "Reference: experiments": "tasks stored_runs compare results federated_reference "
+    "simulated_clock predictions proofs",
     "Reference: training": "recipes trainers other_systems fine_tuning chains workers "
     "overlap gossip activations own_algorithm",
-    "Reference: clusters": "processes slurm cloud elastic islands stores",
+    "Reference: clusters": "processes slurm cloud elastic async_processes islands "
+    "stores",
     "Reference: costs": "costs wire planning tune networks gpu_traffic",
     "Project": "../experiments/README upgrading ../CHANGELOG ../CONTRIBUTING",
 }

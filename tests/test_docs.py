@@ -41,7 +41,7 @@ OPENINGS = {
     for first in page.of("python")[:1]
     if ">>> " not in first.text
     and first.name not in page.programs()
-    and Path(name).stem not in TUTORIALS
+    and Path(name).stem not in [*TUTORIALS, "runs"]
 }
 
 
@@ -77,7 +77,7 @@ sys.exit(failed > 0 or tried == 0)
     "name",
     [
         pytest.param(name, marks=pytest.mark.release)
-        if name in ("compressors.md", "theory.md")
+        if name in ("compressors.md", "predictions.md", "proofs.md")
         else name
         for name in SESSIONS
     ],
@@ -176,42 +176,58 @@ def test_the_config_of_the_first_comparison_tutorial_is_valid(tmp_path):
     assert main(["run", str(tmp_path / "mine.yaml"), "--check"]) == 0
 
 
+def paste(folder: Path, code: str, language: str = "python") -> str:
+    """Run a block of a page in a new process, and return what it prints."""
+    command = [sys.executable, "-c"]
+    if language == "bash":
+        command = ["bash", "-ec"]
+        code = code.replace("bagua-jax", "python -m bagua_jax.experiments")
+    env = environment(gpus=0)
+    ran = subprocess.run(
+        [*command, code], cwd=folder, env=env, capture_output=True, text=True
+    )
+    assert ran.returncode == 0, ran.stderr[-2000:]
+    return ran.stdout
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", PAGES["theory.md"].programs())
+def test_a_program_of_the_theory_guide_prints_its_output(name, tmp_path):
+    page = PAGES["theory.md"]
+    assert paste(tmp_path, page.code(name)) == page.output(name)
+
+
+@pytest.mark.release
+def test_the_runs_guide_keeps_resumes_and_starts_from_its_first_run(tmp_path):
+    page = PAGES["runs.md"]
+    printed = paste(tmp_path, page.code("first-runs"), "bash")
+    assert printed.endswith(page.output("first-runs"))
+    assert paste(tmp_path, page.code("load")).startswith("bytegrad 50 0.9")
+    for name, runs in ("resume", 1), ("start", 2):
+        printed = paste(tmp_path, f"{page.code(name).strip()} --no-figures", "bash")
+        assert printed.count("starts from") == runs
+
+
 @pytest.mark.release
 def test_the_own_task_guide_runs_and_trains_an_accurate_model(tmp_path):
     """Write the files of own_task.md and run its commands with one algorithm."""
     page = PAGES["own_task.md"]
     for name, text in page.files().items():
         (tmp_path / name).write_text(text)
-
-    def python(*words: str) -> str:
-        return subprocess.check_output(
-            [sys.executable, *words], cwd=tmp_path, text=True
-        )
-
-    def accuracy(printed: str) -> float:
-        """Return the percentage in the last row of the printed table."""
-        return float(
-            re.findall(r"^bytegrad .*?([\d.]+)(?: ± .*?)?%", printed, re.M)[-1]
-        )
-
-    python("make_csv.py")
-    for line in page.code("run-table").splitlines():
-        words = [
-            "-m",
-            "bagua_jax.experiments",
-            *line.split()[1:],
-            "--algorithms",
-            "bytegrad",
-        ]
-        printed = python(*words)
-        assert accuracy(printed) > 80
-    assert (tmp_path / "runs/flowers-sweep/report.html").exists()
-    assert "bytegrad: 9 runs" in printed
-    assert python(*words, "--check").count(": finished") == 9
-    for line in map(page.code, ["run-model", "run-functions"]):
-        flags = "--algorithms", "bytegrad", "--no-figures"
-        printed = python("-m", "bagua_jax.experiments", *shlex.split(line)[1:], *flags)
-        assert accuracy(printed) > 80
+    table = shlex.quote(yaml.safe_load(page.code("table-call"))["task"])
+    commands = [
+        *map(page.code, ["run-table", "run-model", "run-functions"]),
+        f"bagua-jax run flowers.yaml --task {table}",
+    ]
+    for command in commands:
+        flags = "--algorithms bytegrad --no-figures"
+        printed = paste(tmp_path, f"{command.strip()} {flags}", "bash")
+        assert float(re.findall(r"^bytegrad .*?([\d.]+)%", printed, re.M)[-1]) > 80
+    assert "the F1 first reaches" in paste(
+        tmp_path, page.code("compare-metric"), "bash"
+    )
+    predict = page.code("predict") + "print(logits.shape)"
+    assert paste(tmp_path, predict) == "(1, 3)\n"
 
 
 def test_the_config_reference_documents_every_field():

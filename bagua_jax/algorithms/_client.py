@@ -142,7 +142,7 @@ class Client:
         return facts.job.staleness if facts and facts.job else 0
 
     def model(self, params: Any) -> Any:
-        """Return the model that a late client really has; see docs/asynchrony.md.
+        """Return the model that a late client really has; see docs/simulated_clock.md.
 
         Its step gets the server's newest model plus the client's own change, and
         ``gradient_fn`` expects such points. A client on time gets ``params`` back.

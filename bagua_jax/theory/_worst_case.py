@@ -85,7 +85,7 @@ def worst_case(
     workers share. A semidefinite program finds a Lyapunov function, and NumPy checks
     it. The result is a numerical certificate for this number of workers. If the step
     treats them alike, a thousand take seconds. It needs the extra ``proofs``. See
-    docs/theory.md for details and limits.
+    docs/proofs.md for details and limits.
 
     Args:
         algorithm: a name or a function ``make(learning_rate)``, as for :func:`predict`.

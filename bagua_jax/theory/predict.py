@@ -126,7 +126,7 @@ def predict(
     A name in ``COVERED`` has a closed form for workers with equal curvature and noise.
     In all other cases the step's matrices are read off the code, in float64. Steps that
     repeat with a period are exact. Random steps are then estimated from samples, and
-    the result has a ``standard_error``. See docs/theory.md for details and limits.
+    the result has a ``standard_error``. See docs/predictions.md for the limits.
 
     A smooth loss that is not quadratic is replaced by its second-order expansion at the
     optimum. The rate is then that of the last steps, and the floor is an approximation

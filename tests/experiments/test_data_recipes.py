@@ -1,4 +1,4 @@
-"""The recipes of docs/own_task.md for data that have no reader in the package."""
+"""The recipes of docs/tasks.md for data that have no reader in the package."""
 
 import numpy as np
 import pytest
@@ -6,7 +6,7 @@ from pages import Page
 
 from bagua_jax.experiments import tasks
 
-PAGE = Page("docs/own_task.md")
+PAGE = Page("docs/tasks.md")
 
 
 @pytest.fixture

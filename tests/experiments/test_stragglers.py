@@ -383,7 +383,8 @@ def test_the_page_opens_with_the_shipped_config():
 @pytest.mark.release_except("adaptive")
 @pytest.mark.parametrize("name", ["adaptive", "nobody_slow", "all_dropped"])
 def test_a_recipe_of_the_page_equals_the_event_loop(train, lab, monkeypatch, name):
-    source = PAGE.code("adaptive.py") + PAGE.code("partial_work.py")
+    page = Page("docs/simulated_clock.md")
+    source = page.code("adaptive.py") + page.code("partial_work.py")
     (lab.root / "late_methods.py").write_text(source, "utf-8")
     monkeypatch.syspath_prepend(lab.root)
     prox = "prox(local_steps=3, learning_rate=0.1, mu=0.5"

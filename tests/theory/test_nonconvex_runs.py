@@ -143,7 +143,7 @@ def test_diana_attains_its_bound_on_a_quadratic():
 
 
 def cohort_bound(n, m, **given):
-    """The recipe of docs/theory.md."""
+    """The recipe of docs/proofs.md."""
     return prove("fedavg", workers=n, omega=n * (n - m) / (m * (n - 1)), **given).bound
 
 

@@ -1,5 +1,5 @@
 # Claim: None. Four methods on logistic regression, at learning rates that have a proof.
-# Expected: every curve stays below its proved bound; docs/theory.md has the figure.
+# Expected: every curve stays below its proved bound; docs/proofs.md has the figure.
 # Cost: 5 s of CPU time on an AMD EPYC, most of it compilation.
 # Command: bagua-jax run proved
 experiment: proved

@@ -170,8 +170,8 @@ class Finished(NamedTuple):
         """Predict the run's expected metrics, from the transform that has trained it.
 
         It needs a linear method, and the task ``quadratic`` or a quadratic problem of
-        ``theory.from_loss``; see docs/theory.md. The prediction has no rounding errors,
-        so it can go on falling where a run levels off at its own.
+        ``theory.from_loss``; see docs/predictions.md. The prediction has no rounding
+        errors, so it can go on falling where a run levels off at its own.
 
         Args:
             proved: return a proved upper bound instead of a prediction. It needs the

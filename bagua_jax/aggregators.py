@@ -154,8 +154,9 @@ class Aggregator(NamedTuple):
     """A function that combines the decoded messages of all workers.
 
     Attributes:
-        combine: maps the vectors of n workers, as :class:`Rows` or as an array [n, d],
-            to one vector [d] that is equal on all workers.
+        combine: maps the vectors of n workers to one vector [d] that is equal on all
+            workers. It is called for each bucket, with :class:`Rows` or with an array
+            [n, d], so begin with ``Rows.of(rows)``. docs/federated.md has an example.
         name: as in ``aggregators.REGISTRY``, with its parameters.
         breakdown: maps n to the largest number of workers that can send arbitrary
             values without moving the result far from the other workers' vectors.

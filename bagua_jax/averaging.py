@@ -424,7 +424,8 @@ class _Exchange:
         rows = Rows(messages.shape[0], like, messages, of_sender(decompress))
         if isinstance(decompress, Scatter):
             rows = rows._replace(entries=of_sender(decompress.entries))
-        combined = shard.gather(aggregator.combine(rows)).astype(x.dtype)
+        combined = shard.gather(_combined(self.caller, aggregator, rows))
+        combined = combined.astype(x.dtype)
         return combined, None if error is None else shard.put(own, error)
 
     # --- in programs that exchange messages by other means ---
@@ -589,6 +590,36 @@ def _warn_of_two_selections(
         "algorithm, or plan='all_gather'. To keep this method, write "
         "plan='scatter_reduce'."
     )
+
+
+def _combined(caller: str, aggregator: Aggregator, rows: Rows) -> jax.Array:
+    """Call an aggregator, and explain the two usual mistakes of a custom one."""
+    try:
+        combined = aggregator.combine(rows)
+    except (TypeError, AttributeError) as error:
+        if not _takes_an_array(aggregator, rows):
+            raise
+        raise TypeError(
+            f"{caller}: the aggregator {aggregator.name} takes an array, and gets "
+            "aggregators.Rows. For the array [n, d], begin its combine with "
+            "rows = Rows.of(rows).each(lambda row: row)."
+        ) from error
+    if (shape := jnp.shape(combined)) != rows.like.shape:
+        raise ValueError(
+            f"{caller}: the aggregator {aggregator.name} must combine {rows.number} "
+            f"vectors of the shape {rows.like.shape} into one; it returned the shape "
+            f"{shape}. Reduce over the workers, which are the first axis."
+        )
+    return combined
+
+
+def _takes_an_array(aggregator: Aggregator, rows: Rows) -> bool:
+    stacked = jax.ShapeDtypeStruct((rows.number, *rows.like.shape), rows.like.dtype)
+    try:
+        jax.eval_shape(aggregator.combine, stacked)
+    except Exception:  # it has another fault
+        return False
+    return True
 
 
 def _require_gathered(caller, aggregator, plan, compressor) -> None:

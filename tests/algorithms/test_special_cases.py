@@ -10,8 +10,8 @@ import optax
 import pytest
 from table import SPECIAL_CASES
 
+from bagua_jax import aggregators, testing
 from bagua_jax import algorithms as alg
-from bagua_jax import testing
 from bagua_jax._internal.jaxprs import exchanges
 from bagua_jax.algorithms.fedavg import _adaptive
 from bagua_jax.compressors import minmax_uint8, qsgd, randk, topk
@@ -85,6 +85,37 @@ def program(name, options):
 def test_every_special_case_has_a_row():
     rows = {row[:2] for row in EQUAL} | {("local_only", "local_sgd")}  # see below
     assert SPECIAL_CASES.items() <= rows
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("fedavg", {}),
+        ("fedavgm", RATE),
+        ("fedadam", ADAPTIVE),
+        ("fedyogi", ADAPTIVE),
+        ("fedprox", {"optimizer": optax.sgd(0.1), "proximal": 0.5}),
+    ],
+)
+def test_with_a_median_the_server_follows_the_middle_client(name, options):
+    gradients = jnp.array([[1.0, -2.0], [3.0, 50.0], [-50.0, 5.0]])
+    middle = jnp.broadcast_to(jnp.array([1.0, 5.0]), gradients.shape)
+
+    def trained(aggregator, gradient):
+        given = ROUNDS | options | {"aggregator": aggregator}
+        tx = getattr(alg, name)(axis_name="w", **given)
+        if name != "fedprox":
+            tx = optax.chain(optax.sgd(0.1), tx)
+
+        def step(_, carry):
+            updates, state = tx.update(gradient, carry[1], carry[0])
+            return carry[0] + updates, state
+
+        return jax.lax.fori_loop(0, 6, step, (jnp.ones(2), tx.init(jnp.ones(2))))[0]
+
+    found = jax.vmap(partial(trained, aggregators.median()), axis_name="w")(gradients)
+    due = jax.vmap(partial(trained, None), axis_name="w")(middle)
+    np.testing.assert_allclose(found, due, atol=1e-5)
 
 
 @pytest.mark.parametrize("n", [1, 3])

@@ -97,6 +97,29 @@ def test_merge_steps_the_outer_optimizer():
     np.testing.assert_allclose(model, 4 - 0.5 * 1.9 * mean, rtol=1e-6)
 
 
+@pytest.mark.parametrize(
+    ("combine", "words"),
+    [
+        (
+            lambda rows: jnp.median(rows, axis=0),
+            r"an array.*Rows.of\(rows\).each",
+        ),
+        (lambda rows: rows.mean(0), "takes an array"),
+        (lambda rows: aggregators.Rows.of(rows).each(jnp.sum), r"the shape \(3,\)"),
+        (lambda rows: len(0), "has no len"),  # pyright: ignore
+    ],
+)
+def test_a_mistake_in_a_custom_aggregator_is_named(combine, words):
+    aggregator = aggregators.Aggregator(combine, "mine", lambda n: 0)
+    exchange = averaging("test", None, AXIS, aggregator=aggregator)
+
+    def average(x):
+        return exchange.average(x, *exchange.init(x), KEY, 0)[0]
+
+    with pytest.raises((TypeError, ValueError), match=words):
+        jax.eval_shape(jax.vmap(average, axis_name=AXIS), MOVES["b"])
+
+
 def test_unsupported_plans_and_weights_are_refused():
     exchange = averaging("mine", compressors.minmax_uint8(), AXIS)
     x = jnp.ones(4)

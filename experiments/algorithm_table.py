@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bagua_jax._internal.baselines import BASELINES, IN_COMMON, Baseline
+from bagua_jax._internal.baselines import IN_COMMON, IN_CONFIGS, Baseline
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments._advice.catalog.survey import (
     SURVEY,
@@ -260,7 +260,7 @@ def to_markdown(
     return _PAGE.format(
         families=families(rows),
         in_common=IN_COMMON,
-        baselines="\n".join(map(_baseline_row, BASELINES)),
+        baselines="\n".join(map(_baseline_row, IN_CONFIGS)),
         workers=WORKERS,
         parameters=dense["parameters"],
         dense=dense["bytes_per_worker"] / 1e6,

@@ -1,7 +1,7 @@
 """The names that papers compare against, and the algorithm that runs each."""
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 
 @dataclasses.dataclass(frozen=True)
@@ -29,7 +29,10 @@ class Baseline:
     @property
     def line(self) -> str:
         """Its entry in a config's ``algorithms``."""
-        options = ", ".join(f"{k}={str(x).lower()}" for k, x in self.options.items())
+        options = ", ".join(
+            f"{k}={str(x).lower() if isinstance(x, bool) else x}"
+            for k, x in self.options.items()
+        )
         return f"{self.algorithm}({options})" if options else self.algorithm
 
     def call(self, function: str) -> str:
@@ -219,25 +222,43 @@ BASELINES = (
     ),
 )
 
+PERSONAL = (
+    Baseline(
+        "FedPer",
+        "fedavg",
+        {"local_steps": 10, "personal": "head"},
+        "Arivazhagan et al., arXiv 1912.00818",
+        "Replace head by a part of the path of your model's last layer.",
+    ),
+    Baseline(
+        "FedBN",
+        "fedavg",
+        {"local_steps": 10, "personal": "BatchNorm"},
+        "Li et al., arXiv 2102.07623",
+        "Replace BatchNorm by a part of the paths of your model's normalizations.",
+    ),
+)
+"""Methods that only a config can run, because ``personal`` is one of its fields."""
+
+IN_CONFIGS = (*BASELINES, *PERSONAL)
+
 IN_COMMON = (
     "Each line is an entry of `algorithms`, with plain SGD as the optimizer. With "
     "`local_epochs` in the config, leave out local_steps (not for ProxSkip)."
 )
 
 
-def find(name: str) -> Baseline | None:
+def find(name: str, among: Sequence[Baseline] = BASELINES) -> Baseline | None:
     """Return the baseline of this name, in any letter case and punctuation.
 
     Example:
         >>> find("fed_avg").line
         'fedavg(local_steps=10)'
     """
-    return _BY_LETTERS.get(_letters(name))
+    by_letters = {_letters(own): x for x in among for own in (x.name, *x.also)}
+    return by_letters.get(_letters(name))
 
 
 def _letters(name: str) -> str:
     """Keep a colon, so that a user's ``module:name`` is never a baseline."""
     return "".join(x for x in name.lower() if x.isalnum() or x == ":")
-
-
-_BY_LETTERS = {_letters(name): x for x in BASELINES for name in (x.name, *x.also)}

@@ -335,7 +335,7 @@ every_baseline = pytest.mark.parametrize(
 
 
 @pytest.mark.quick
-@every_baseline
+@pytest.mark.parametrize("known", baselines.IN_CONFIGS, ids=lambda x: x.name)
 def test_the_page_configs_and_the_list_give_the_same_line(known):
     assert re.search(rf"\| {known.name} \|.* `{re.escape(known.line)}`", PAGE)
     for name in known.name, *known.also:

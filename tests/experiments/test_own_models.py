@@ -14,6 +14,7 @@ from flax import nnx
 from sklearn import metrics
 
 from bagua_jax import experiments
+from bagua_jax._internal import baselines
 from bagua_jax.experiments import ConfigError
 from bagua_jax.experiments._costs import clock
 from bagua_jax.experiments._setup import personal
@@ -396,6 +397,31 @@ def test_untrained_clients_are_stated_and_no_average_is_exported(train, lab, cap
     np.testing.assert_array_equal(
         np.load(export[2])["['head']['bias']"], run.model(client="east")["head"]["bias"]
     )
+
+
+@pytest.mark.release
+def test_notes_name_only_the_runs_that_they_are_true_of(train, capsys):
+    train("fedavg", sweep={"personal": [None, "head"]})
+    assert "\nfedavg with own models: each test row" in capsys.readouterr().out
+    train("local_only", personal="head")
+    assert "each client keeps head" not in capsys.readouterr().out
+
+
+def test_own_models_far_from_the_common_optimum_are_not_blamed_on_the_rate(lab):
+    flags = "--algorithms", "local_only", "--steps", "20", "--no-figures"
+    status, _, err = lab.main("run", "quadratic", *flags, "--output", str(lab.root))
+    said = " ".join(err.split())
+    assert status == 0 and "fit their own data" in said and "learning rate" not in said
+
+
+@pytest.mark.release_except("FedBN")
+@pytest.mark.parametrize("known", baselines.PERSONAL, ids=lambda x: x.name)
+def test_the_line_for_a_papers_name_keeps_its_layers(train, known):
+    task = from_model(Net(has_norm=True), X, Y, clients=OWNERS, test=TEST)
+    run = train(known.line, task, local_epochs=None, rounds=1)
+    east, west = (run.model(client=site) for site in ("east", "west"))
+    kept = [k for k in east if optax.tree.norm(optax.tree.sub(east[k], west[k]))]
+    assert kept == [{"FedPer": "head", "FedBN": "BatchNorm_0"}[known.name]]
 
 
 @pytest.mark.release

@@ -27,7 +27,7 @@ def entry(name: str) -> Entry:
         >>> entry("bytegrad").placement
         'gradient'
     """
-    if name not in ALGORITHMS and (known := baselines.find(name)):
+    if name not in ALGORITHMS and (known := baselines.find(name, baselines.IN_CONFIGS)):
         advice = known.advice(known.line)
         if "local_steps" in known.options and ALGORITHMS[known.algorithm].sampling:
             advice += " With local_epochs, leave out local_steps."

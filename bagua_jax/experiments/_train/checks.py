@@ -75,7 +75,8 @@ def try_out(
             with noted:
                 _check_method(run, task, own, say)
                 own_models.scorer_of(run, task, own, data)
-                if run.personal:
+                is_whole = personal.leaves_whole_models(run.algorithm.name)
+                if run.personal and not is_whole:
                     say(f"{run.label}: {personal.describe(run, task)}")
     for run in runs:
         if task.weight and takes_local_steps(run):

@@ -112,7 +112,7 @@ def _list_constants(row: survey.Surveyed) -> str:
 def _baseline_rows() -> list[Listed]:
     leads = {True: "Write", False: "Not built in; the nearest is"}
     return [
-        Listed(x.name, f"{leads[x.is_built_in]} {x.line}") for x in baselines.BASELINES
+        Listed(x.name, f"{leads[x.is_built_in]} {x.line}") for x in baselines.IN_CONFIGS
     ]
 
 

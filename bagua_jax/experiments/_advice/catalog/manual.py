@@ -107,11 +107,11 @@ def look_up(name: str) -> list[Entry]:
         for key, thing in registry.items()
         if key.lower() == name.lower()
     ]
-    if baseline := baselines.find(name):
+    if baseline := baselines.find(name, baselines.IN_CONFIGS):
         found.append(_describe_baseline(baseline))
     if not found:
         everything = [*known, *(n for registry in known.values() for n in registry)]
-        everything += [x.name.lower() for x in baselines.BASELINES]
+        everything += [x.name.lower() for x in baselines.IN_CONFIGS]
         raise unknown("list", name, dict.fromkeys(everything), "name", "bagua-jax list")
     return found
 

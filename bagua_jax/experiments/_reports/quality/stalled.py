@@ -7,6 +7,7 @@ import numpy as np
 from bagua_jax.experiments._reports.quality import direction, percent
 from bagua_jax.experiments._reports.quality.curves import ended_above, words
 from bagua_jax.experiments._store import series
+from bagua_jax.experiments._store.folders import OWN_MODELS
 from bagua_jax.experiments.runs.finished import Finished
 
 _KEPT_SHARE = 0.1  # of the best progress; a run that keeps less has collapsed
@@ -81,10 +82,18 @@ def without_progress(run: Finished, metric: str) -> str:
         advice = "it was better in between, so lower the learning rate or the momentum"
     if run.settings.get("algorithm.compressor") not in (None, "identity()"):
         advice += ", or compress less"
+    own_models = run.summary.get(OWN_MODELS)
+    if own_models and not own_models["by_client"] and _has_learned(run):
+        advice = "the clients' own models fit their own data, and are scored on all"
     degree = "hardly" if gains[-1] > 0 else "no"
     return (
         f"ended {degree} better than it began ({name} {last}, first {first}): {advice}"
     )
+
+
+def _has_learned(run: Finished) -> bool:
+    _, losses = series.curve(run.metrics, "train/loss")
+    return len(losses) > 1 and losses[1:][-10:].mean() < losses[0]
 
 
 def _has_risen(run: Finished, metric: str) -> bool:

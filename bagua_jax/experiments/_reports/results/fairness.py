@@ -83,19 +83,23 @@ def other_data(runs: Sequence[Finished]) -> list[str]:
 def own_models(runs: Sequence[Finished]) -> list[str]:
     """Say how the clients' own models were scored, and name the untrained ones."""
     labels: dict[str, dict[str, None]] = {}
+    with_one_model = {x.label for x in runs if OWN_MODELS not in x.summary}
+    by_label: dict[str, list[Mapping[str, Any]]] = {}
     for run in runs:
-        for sentence in _of_own_models(run.summary.get(OWN_MODELS)):
-            labels.setdefault(sentence, {})[run.label] = None
-    for label in dict.fromkeys(run.label for run in runs):
-        of_runs = [x.summary.get(OWN_MODELS, {}) for x in runs if x.label == label]
-        if sentence := _without_turn([x.get("without_turn", []) for x in of_runs]):
+        if OWN_MODELS in run.summary:
+            label = run.label + " with own models" * (run.label in with_one_model)
+            by_label.setdefault(label, []).append(run.summary[OWN_MODELS])
+    for label, of_runs in by_label.items():
+        for facts in of_runs:
+            for sentence in _of_own_models(facts):
+                labels.setdefault(sentence, {})[label] = None
+    for label, of_runs in by_label.items():
+        if sentence := _without_turn([x["without_turn"] for x in of_runs]):
             labels.setdefault(sentence, {})[label] = None
     return [f"{', '.join(names)}: {sentence}" for sentence, names in labels.items()]
 
 
-def _of_own_models(facts: Mapping[str, Any] | None) -> list[str]:
-    if facts is None:
-        return []
+def _of_own_models(facts: Mapping[str, Any]) -> list[str]:
     if not facts["by_client"]:
         return ["each score is the mean of the clients' own models on all test rows."]
     sentences = ["each test row is scored by the model of its own client."]

@@ -1,12 +1,14 @@
-"""The tutorial from a table with sites to a LaTeX table."""
+"""The tutorial from a table with sites to a LaTeX table, and to one by site."""
 
 import ast
 import csv
+import io
 import re
 import shlex
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 from pages import Page
 
@@ -52,3 +54,20 @@ def test_the_tutorial_gives_its_numbers(lab, monkeypatch, capsys, labels):
 
     status, _, err = lab.main(*compare, "--panel", "algorithm")
     assert status == 2 and "several metrics need a table with a row for each" in err
+
+
+@pytest.mark.release_except("FedPer,Local")
+@pytest.mark.parametrize("labels", ["FedPer,Local", "FedAvg,FedPer,Local,Pooled"])
+def test_the_tutorial_ends_with_its_table_by_site(lab, monkeypatch, capsys, labels):
+    monkeypatch.chdir(lab.root)
+    exec(PAGE.code("make_csv.py"), {})
+    Path("sharing.yaml").write_text(PAGE.code("sharing.yaml"))
+    sweep = shlex.split(PAGE.code("run-sharing"))[1:]
+    status, out, err = lab.main(*sweep, "--algorithms", labels, "--no-figures")
+    assert (status, err) == (0, "") and "768 B" in out
+    exec(PAGE.code("table-by-site"), {})
+    found, said = (
+        pd.read_csv(io.StringIO(text), sep=r"\s+")
+        for text in (capsys.readouterr().out, PAGE.output("table-by-site"))
+    )
+    pd.testing.assert_frame_equal(found, said.loc[labels.split(",")], atol=0.5)

@@ -63,7 +63,7 @@ def test_the_tutorial_ends_with_its_table_by_site(lab, monkeypatch, capsys, labe
     exec(PAGE.code("make_csv.py"), {})
     Path("sharing.yaml").write_text(PAGE.code("sharing.yaml"))
     sweep = shlex.split(PAGE.code("run-sharing"))[1:]
-    status, out, err = lab.main(*sweep, "--algorithms", labels, "--no-figures")
+    status, out, err = lab.main(*sweep, "--algorithms", labels)
     assert (status, err) == (0, "") and "768 B" in out
     exec(PAGE.code("table-by-site"), {})
     found, said = (

@@ -1,5 +1,6 @@
 """Run the weight-side algorithm of a run on the host, as ``local_training`` does."""
 
+import operator
 from collections.abc import Callable
 from typing import Any
 
@@ -14,7 +15,7 @@ from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.training._local.analysis import ties, tracing
 from bagua_jax.training._local.background import host
-from bagua_jax.training._local.background.runner import Runner
+from bagua_jax.training._local.background.runner import Call, Runner
 from bagua_jax.training._local.background.waiting import Exchanges
 from bagua_jax.training._local.state import exchange
 from bagua_jax.training._local.state.layout import Arrays, Layout
@@ -68,7 +69,9 @@ class Background:
                 "background: the task's parameters must be float32. Use compute: "
                 "bfloat16 to compute in fewer bits."
             )
-        self._runner = Runner(self._layout, Exchanges(overlap=True), donate=False)
+        exchanges = Exchanges(overlap=True)
+        # A run's on_nan decides about NaN, so the exchange needs no guard.
+        self._runner = Runner(self._layout, exchanges, donate=False, guards=False)
 
     def place(self, state: Any) -> Any:
         """Move the algorithm's part of a run's state to the host."""
@@ -84,11 +87,12 @@ class Background:
         """Take a step; ``train`` is the run's step without its algorithm."""
         results = []
 
-        def train_arrays(arrays):
+        def train_arrays(arrays, keeps_params):  # nothing is donated
             results[:] = train(self.alone(state), batch)
             return arrays._replace(each=jax.tree.leaves(results[0].params))
 
-        arrays = self._runner(self._layout.put(self._arrays(state)), train_arrays, None)
+        call = Call(0, train_arrays, operator.call)
+        arrays, _ = self._runner(self._layout.put(self._arrays(state)), call)
         return self._join(results[0], arrays), results[1]
 
     def _arrays(self, state: Any) -> Arrays:

@@ -263,8 +263,9 @@ class LocalStep:
             arrays, verdicts = runner(arrays, Call(self._calls, train, wait))
         new = finish(arrays)
         postponed.release()
-        for call, failed in verdicts:
-            if runner and (failed := np.asarray(failed)).any():
+        for call, flags in verdicts:
+            failed = np.asarray(flags)
+            if runner and failed.any():
                 runner.forget()
             self._watch.require_finite(failed, call)
         if layout.users is not None:

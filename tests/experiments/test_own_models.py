@@ -405,6 +405,8 @@ def test_notes_name_only_the_runs_that_they_are_true_of(train, capsys):
     assert "\nfedavg with own models: each test row" in capsys.readouterr().out
     train("local_only", personal="head")
     assert "each client keeps head" not in capsys.readouterr().out
+    train("local_only(local_steps=2)", local_epochs=None)
+    assert "took 0 rounds" not in capsys.readouterr().out
 
 
 def test_own_models_far_from_the_common_optimum_are_not_blamed_on_the_rate(lab):

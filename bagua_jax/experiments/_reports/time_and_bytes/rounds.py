@@ -7,6 +7,7 @@ from bagua_jax.experiments._config.waiting import NEVER
 from bagua_jax.experiments._costs import totals
 from bagua_jax.experiments._costs.communication_rounds import are_steps
 from bagua_jax.experiments._costs.finished_run import STEP_UNIT
+from bagua_jax.experiments._store.folders import OWN_MODELS
 from bagua_jax.experiments.runs.finished import Finished
 
 
@@ -69,6 +70,8 @@ def other_than_asked(runs: Iterable[Finished], asked: int | None = None) -> list
     for run in runs:
         stated = run.run.rounds or asked
         count = totals.at_end(run, "rounds")
+        if count == 0 and OWN_MODELS in run.summary:  # it is meant to train alone
+            continue
         if stated and count is not None and not run.summary["diverged"]:
             if abs(count - stated) >= 1:
                 line = f"{run.label} took {count:g} rounds, not {stated}"

@@ -13,6 +13,7 @@ from compatibility.old_cuts import METHODS, SHAPES, loop_of, rows
 
 from bagua_jax import saving
 from bagua_jax._internal.old_versions.runs import corrections
+from bagua_jax.algorithms.compressed_mean import CompressedMeanState
 from bagua_jax.experiments import cli
 from bagua_jax.experiments._store import checkpoint
 from bagua_jax.processes import shard_files
@@ -136,3 +137,18 @@ def test_only_runs_with_another_cut_are_named(stored, params, basis, is_named):
     assert ["last axis" in x for x in corrections.of(folder, config)] == [
         True
     ] * is_named
+
+
+def test_the_state_of_another_compressor_is_not_taken_for_a_factor():
+    def state_of(n):  # a vector for each worker
+        return CompressedMeanState(None, None, None, (np.ones((n, 7), np.float32),))
+
+    with pytest.raises(ValueError, match="codec"):
+        saving.from_arrays(saving.to_arrays(state_of(2)), state_of(3))
+
+
+def test_todays_state_of_an_exchange_is_opened_as_it_is():
+    first, step = old_cuts.exchange("algorithm")
+    saved = jax.device_get(step(first)[1])
+    opened, _ = old_cuts.exchange("algorithm", saved=saved)
+    np.testing.assert_equal(jax.device_get(opened), saved)

@@ -42,7 +42,10 @@ def _has_other_rows(stored: Any, like: Any) -> bool:
         return False
     if len(getattr(stored, "shape", ())) != len(like.shape):
         return False
-    return stored.shape[-1] == like.shape[-1] and stored.shape[-2] != like.shape[-2]
+    rows, rank = like.shape[-2:]
+    # A factor is tall, unlike another compressor's vectors with a row for each worker.
+    is_tall = min(rows, stored.shape[-2]) > rank
+    return is_tall and stored.shape[-1] == rank and stored.shape[-2] != rows
 
 
 def _had_another_cut(

@@ -335,7 +335,8 @@ def supplying(
     if rounds.local_steps is None:
         raise ValueError(
             f"{caller}: its step asks for client, which needs the steps of a round. "
-            "Write weights.transform(..., local_steps=local_steps)."
+            "Pass local_steps=local_steps to its builder, or local_steps=1 if it "
+            "communicates in every step."
         )
     checks.require_options(caller, local_steps=rounds.local_steps)
     counter = rounds.counter

@@ -705,9 +705,10 @@ CHECKS: Mapping[Callable[[Case, int], None], str] = {
     non_finite_values_are_seen: "Do not replace, clip or hide NaNs and infinities.",
     a_saved_state_continues: "Keep everything in the state: no Python counters.",
     a_restart_from_one_device_converges: "Memories that must agree between workers no "
-    "longer do. Pass recover= to gradients.transform or weights.transform: a function "
+    "longer do. Pass recover= to the builder, such as gradients.transform: a function "
     "(state, restart) -> state. If h must be the workers' mean of h_i, replace h_i by "
-    "restart.with_mean(h_i, h). For gossip, see restart.with_pulls in "
+    "restart.with_mean(h_i, h). If the workers' c_i must add up to zero, use "
+    "restart.with_mean(c_i). For gossip, see restart.with_pulls in "
     "docs/own_algorithm.md.",
     one_worker_trains: "Do not divide by n - 1, or use a missing neighbour.",
     bytes_are_as_stated: "Correct the formula, or see what the compiler changed with "

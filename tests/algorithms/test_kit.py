@@ -137,6 +137,18 @@ def test_recover_sees_the_state_of_step_also_with_16_bit_parameters():
     assert seen[0] is seen[1] and new.inner.remainder.shape == (2, 3)
 
 
+def test_a_step_on_weights_that_asks_for_client_needs_the_length_of_its_round():
+    def step(grads, state, x, plan, client):
+        return client.at_end(client.mean, x - grads), state
+
+    build = functools.partial(weights.transform_updates, "mine", lambda x: (), step)
+    with pytest.raises(ValueError, match="mine: .* local_steps=1 if it communicates"):
+        build(AXIS)
+    tx = build(AXIS, local_steps=1)
+    update = jax.vmap(lambda x: tx.update(x / 2, tx.init(x), x)[0], axis_name=AXIS)
+    assert update(jnp.array([2.0, 6.0])).tolist() == [0.0, -4.0]
+
+
 def test_a_recover_that_returns_no_state_is_refused():
     tx = gradients.transform("mine", jnp.copy, tuple, AXIS, recover=lambda *_: None)
     with pytest.raises(ValueError, match="mine: recover must return a state like"):

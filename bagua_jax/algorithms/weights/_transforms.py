@@ -52,6 +52,7 @@ def transform(
             of calling ``step``. They set the model's copy to the mean model. The
             counter that ``step`` sees in its state excludes them.
         local_steps: the steps of a round; required if ``step`` asks for ``client``.
+            It is 1 for an algorithm that communicates in every step.
         counter: the field that counts the steps; by default ``count``. If ``step`` asks
             for ``client``, the state needs none, and the transform keeps
             ``client.count`` in a field that is named here.

@@ -88,7 +88,7 @@ class Averaging(NamedTuple):
             codec). Adds the residual to the tree of worker number ``worker``, and
             compresses it. The message is a pytree of arrays in their wire dtypes. May
             be jitted.
-        mean: (messages, weights=None, *, like) -> mean. Decodes the messages of the
+        mean: ``(messages, weights=None, *, like) -> mean``. Decodes the messages of the
             workers that took part, and averages them, weighted by one number each.
             ``like`` is a tree with the structure and shapes of the offered ones. Call
             it outside of ``jit``: it compiles once for any number of messages.

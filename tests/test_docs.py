@@ -176,13 +176,13 @@ def test_the_config_of_the_first_comparison_tutorial_is_valid(tmp_path):
     assert main(["run", str(tmp_path / "mine.yaml"), "--check"]) == 0
 
 
-def paste(folder: Path, code: str, language: str = "python") -> str:
+def paste(folder: Path, code: str, language: str = "python", gpus: int = 0) -> str:
     """Run a block of a page in a new process, and return what it prints."""
     command = [sys.executable, "-c"]
     if language == "bash":
         command = ["bash", "-ec"]
         code = code.replace("bagua-jax", "python -m bagua_jax.experiments")
-    env = environment(gpus=0)
+    env = environment(gpus)
     ran = subprocess.run(
         [*command, code], cwd=folder, env=env, capture_output=True, text=True
     )
@@ -190,11 +190,26 @@ def paste(folder: Path, code: str, language: str = "python") -> str:
     return ran.stdout
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("name", PAGES["theory.md"].programs())
-def test_a_program_of_the_theory_guide_prints_its_output(name, tmp_path):
-    page = PAGES["theory.md"]
-    assert paste(tmp_path, page.code(name)) == page.output(name)
+def as_pattern(shown: str) -> str:
+    """Return a regular expression for an output, in which ``...`` is any text."""
+    return "(?s:.*)".join(map(re.escape, shown.split("...")))
+
+
+PROGRAMS = [
+    pytest.param(page, program, id=f"{name}-{program}")
+    for name, page in PAGES.items()
+    for program in page.programs()
+    if name != "federated.md"  # test_federated_page.py allows for its noise
+]
+
+
+@pytest.mark.release_except(
+    "your_script.md-*", "per_worker.md-*", "local_training.md-*"
+)
+@pytest.mark.parametrize(("page", "name"), PROGRAMS)
+def test_a_program_prints_the_output_that_its_page_shows(page, name, tmp_path):
+    printed = paste(tmp_path, page.code(name), gpus=1)
+    assert re.fullmatch(as_pattern(page.output(name)), printed), printed
 
 
 @pytest.mark.release
@@ -250,16 +265,59 @@ OUTSIDE = [
     "CONTRIBUTING.md",
     "MAINTAINING.md",
     "CHANGELOG.md",
+    "SECURITY.md",
     "benchmarks/README.md",
+    "benchmarks/gpu_kernels.md",
+    "benchmarks/trainers/README.md",
 ]
+
+
+def prose(file: Path) -> str:
+    """Return the text of a page without its fenced blocks."""
+    return re.sub(r"(?ms)^ *(`{3,}).*?^ *\1$", "", file.read_text("utf-8"))
+
+
+@functools.cache
+def anchors(file: Path) -> set[str]:
+    """Return the anchors that GitHub and the site make from a page's headings."""
+    found = set()
+    for heading in re.findall(r"^#{1,3} (.+)", prose(file), re.M):
+        words = re.sub(r"\]\(.*?\)", "", heading).lower()
+        found.add(re.sub(r"[^\w -]", "", words).replace(" ", "-"))
+    return found
+
+
+def broken_links(file: Path) -> list[str]:
+    """Return the links of a page whose file or section does not exist."""
+    text = prose(file)
+    links = re.findall(r"\]\(([^)]+)\)", text)
+    links += re.findall(r"^\[[^]^]+\]: (\S+)$", text, re.M)
+    broken = []
+    for link in (x for x in links if "://" not in x):
+        path, _, anchor = link.partition("#")
+        target = file.parent / path if path else file
+        if not target.exists() or (anchor and anchor not in anchors(target)):
+            broken.append(link)
+    return broken
 
 
 @pytest.mark.parametrize("name", [*(f"docs/{name}" for name in PAGES), *OUTSIDE])
 def test_links_and_figures_exist(name):
-    text = (ROOT / name).read_text("utf-8")
-    for target in re.findall(r"\]\(([^)#]+)(?:#[^)]*)?\)", text):
-        if "://" not in target:
-            assert (ROOT / name).parent.joinpath(target).exists(), target
+    assert broken_links(ROOT / name) == []
+
+
+def test_a_link_to_a_missing_file_or_section_is_detected(tmp_path):
+    (tmp_path / "a.md").write_text(
+        "## With `a_b`, or not\n```python\n# code\n```\n"
+        "[1](#with-a_b-or-not) [2](a.md#code) [3](b.md) [4](a.md)\n\n[5]: #gone\n"
+    )
+    assert broken_links(tmp_path / "a.md") == ["a.md#code", "b.md", "#gone"]
+
+
+def test_pages_that_the_package_names_exist():
+    for file in (ROOT / "bagua_jax").rglob("*.py"):
+        for page in re.findall(r"\bdocs/[\w/]+\.md", file.read_text("utf-8")):
+            assert (ROOT / page).exists(), f"{file} names {page}"
 
 
 def test_the_experiments_folder_links_to_the_package_and_lists_all_results():

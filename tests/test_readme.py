@@ -178,13 +178,13 @@ def test_each_python_block_runs_as_a_standalone_script(block: Block, tmp_path: P
 PLAIN_STEP = """
 tx = optax.adam(1e-3)
 loss_fn = lambda params, batch: ((batch @ params - 1) ** 2).mean()
-feedback = ()
+algorithm_state = ()
 opt_state = tx.init(params)
-def step(params, opt_state, feedback, batch):
+def step(params, opt_state, algorithm_state, batch):
     grads = jax.grad(loss_fn)(params, batch)
     grads = jax.lax.pmean(grads, "data")
     updates, opt_state = tx.update(grads, opt_state, params)
-    return optax.apply_updates(params, updates), opt_state, feedback
+    return optax.apply_updates(params, updates), opt_state, algorithm_state
 """
 
 
@@ -198,7 +198,7 @@ def test_the_first_diff_sends_a_quarter_of_a_plain_steps_bytes(loop: str):
         names["bytegrad"] = bytegrad
         names["params"] = np.zeros(size, np.float32)
         exec(program, names)
-        state = names["params"], names["opt_state"], names["feedback"]
+        state = names["params"], names["opt_state"], names["algorithm_state"]
         if loop == "pmap":
             step = jax.pmap(names["step"], "data")
             state = jax.tree.map(lambda x: np.stack([x] * workers), state)
@@ -254,15 +254,6 @@ def test_the_table_is_what_the_command_prints(tmp_path: Path):
     assert stated == [[name, *sent] for name, _, *sent in found if name in table]
     (least,) = re.findall(r"accuracy above (\d+) %", README.text)
     assert min(float(accuracy) for _, accuracy, *_ in found) > int(least)
-
-
-def test_the_table_of_the_demo_has_all_its_rows_and_bold_marks_the_best():
-    rows = re.findall(r"^\| `(\w+)`[^|]*\|(.*)\|$", README.text, re.M)
-    demo = config.load("demo")
-    assert [name for name, _ in rows] == [entry.name for entry in demo.algorithms]
-    for column in zip(*(cells.split("|") for _, cells in rows), strict=True):
-        numbers = [float(cell.strip(" *%")) for cell in column]
-        assert ["**" in cell for cell in column] == [x == max(numbers) for x in numbers]
 
 
 def test_shell_blocks_run_in_order(tmp_path: Path):

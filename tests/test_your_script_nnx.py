@@ -15,7 +15,9 @@ import bagua_jax
 
 nnx = pytest.importorskip("flax.nnx")
 FLAX = Version(importlib.metadata.version("flax"))
-CHAIN, EXCHANGE, LOCAL = EDITS["own state"], EDITS["codec"], EDITS["local steps"]
+CHAIN = EDITS["replace-shard_map"]
+EXCHANGE = EDITS["use-a-compressor"]
+LOCAL = EDITS["take-local-steps"]
 STEPS = 120  # four rounds, after which an outer momentum has overshot the variances
 
 PLAIN = """

@@ -145,7 +145,7 @@ def test_the_figure_is_within_15_percent_of_the_compiled_step(
     compiled = compiling._run_until_optimized(request | {"flags": []}, text)
     arguments = benchmark.argument_bytes(compiled.hlo)
     assert row.fits
-    # The exception that docs/choose.md names: this XLA needs less than we predict.
+    # The exception that docs/gpu_traffic.md names: this XLA needs less than we predict.
     is_leaner = "FSDP" in label and jax.__version_info__ >= (0, 12)
     ratio = row.memory.total / (arguments + compiled.temporary_bytes)
     assert 0.85 <= ratio <= (1.2 if is_leaner else 1.15)

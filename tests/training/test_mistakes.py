@@ -431,7 +431,7 @@ def test_step_init_with_inputs_gives_the_shapes_of_a_trained_state(devices):
 
 
 def test_models_mean_averages_the_replicas_that_pmap_returns(devices):
-    """Models.of(...).mean() replaces flax's ``unreplicate``, as docs/adopt.md says."""
+    """Models.of(...).mean() replaces flax's ``unreplicate``."""
     tx = optax.chain(optax.sgd(1.0), decentralized(axis_name="data"))
 
     def step(params, x):

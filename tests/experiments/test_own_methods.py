@@ -359,7 +359,9 @@ def test_the_page_shows_the_table_of_its_method(lab, plain, monkeypatch):
     (lab.root / "fednova.py").write_text(page.code("fednova.py"))
     monkeypatch.syspath_prepend(lab.root)
     monkeypatch.chdir(lab.root)
-    status, out, _ = lab.main(*page.code("run-fednova").split()[1:])
+    train, *figures = (x.split()[1:] for x in page.code("run-fednova").splitlines())
+    status, out, _ = lab.main(*train)
+    assert [lab.main(*words)[0] for words in figures] == [0, 0]
     del sys.modules["fednova"]
     row = re.search(r"^fednova  .*", page.text, re.M)[0]
     assert status == 0 and " ".join(row.split()) in " ".join(out.split())

@@ -313,10 +313,8 @@ def _blocks_of(run: Run, task: Task, of_test: np.ndarray, test: Any) -> list[_Bl
             f"{jax.tree.map(np.shape, shapes)}. Return one value per sample, and "
             f"reduce them in the loss. {cure}."
         )
-    return [
-        _Blocks(*map(np.array, zip(*blocks, strict=True)), shapes, axes)
-        for blocks in by_length.values()
-    ]
+    columns = (map(np.array, zip(*x, strict=True)) for x in by_length.values())
+    return [_Blocks(holders, rows, shapes, axes) for holders, rows in columns]
 
 
 def _given(task: Task, state: Any) -> dict[str, Any]:

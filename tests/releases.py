@@ -19,6 +19,7 @@ RELEASES = {
     "ee00cc2b": ("0.14.0", 6),
     "9e203c84": ("0.15.0", 6),
     "7a456a10": ("0.16.0", 6),
+    "c804d91c": ("0.17.0", 7),
 }
 """The version and the file format of each release, the oldest first."""
 

@@ -5,8 +5,8 @@
 ``objects.pickle`` and ``results.pickle`` objects that programs may have stored,
 ``states.msgpack.xz`` and ``bfloat16.msgpack.xz`` the states of its algorithms,
 ``structures.json.xz`` their structures and bytes in three dtypes, ``doors.msgpack.xz``
-the states of ``exchange_state`` and ``local_training``, ``folders.json`` the names of
-its configs' folders,
+the states of ``exchange_state`` and ``local_training``, ``wrapped.msgpack.xz`` those of
+wrappers, ``folders.json`` the names of its configs' folders,
 ``runs.tar.xz`` its run folders, ``defaults.tar.xz`` runs whose defaults have changed
 since, ``sampled.tar.xz`` runs that sample clients, ``own.tar.xz`` users' own tasks and
 algorithms with their runs, ``places.tar.xz`` runs on devices and in several processes,
@@ -104,9 +104,7 @@ def record_states(folder: Path, without: Container[str] = ()) -> None:
     states = importlib.import_module("states")
     states.record(folder / "states.msgpack.xz", without)
     states.record_narrow(folder / "bfloat16.msgpack.xz", without)
-    for module in map(
-        importlib.import_module, ("structures", "doors", "wrapped_states")
-    ):
+    for module in map(importlib.import_module, ("structures", "doors")):
         module.record(folder / module.FILE, without)
 
 
@@ -140,8 +138,8 @@ if __name__ == "__main__":
         (folder / "objects.pickle").write_bytes(pickle.dumps(objects()))
         (folder / "results.pickle").write_bytes(pickle.dumps(results()))
         record_states(folder)
-        folder_names = importlib.import_module("folder_names")
-        folder_names.record(folder / folder_names.FILE)
+        for module in map(importlib.import_module, ("wrapped_states", "folder_names")):
+            module.record(folder / module.FILE)
         importlib.import_module("stored_runs").record(folder)
         importlib.import_module("stored_runs").record_defaults(folder)
         # In a new process, because commands make their devices before JAX starts.

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 from compatibility import folder_names
-from releases import LAST_RELEASE
+from releases import LAST_RELEASE, VERSIONS
 
 from bagua_jax import experiments
-from bagua_jax._internal.old_versions.runs import names
+from bagua_jax._internal.old_versions.runs import files, names
 from bagua_jax._internal.old_versions.runs.old_defaults import DEFAULTS
 from bagua_jax.experiments import cli
 
@@ -19,13 +19,19 @@ LAST, OF_0_8 = (
 )
 
 
+def has_another_default(name: str, since: str) -> bool:
+    return any(
+        x.function == name and files.is_before(since, x.changed_in) for x in DEFAULTS
+    )
+
+
 @pytest.mark.filterwarnings("ignore::UserWarning")  # advice on some of the settings
 @pytest.mark.parametrize("source", [x for x in LAST if x.startswith("{")])
 def test_an_algorithm_with_the_same_defaults_keeps_its_folder(source):
     (run,) = folder_names.runs_of(source)
-    changed = {x.function for x in DEFAULTS if x.changed_in == "0.17"}
-    if run.algorithm.name not in changed:
+    if not has_another_default(run.algorithm.name, VERSIONS[LAST_RELEASE]):
         assert run.folder.name == LAST[source]
+    if not has_another_default(run.algorithm.name, "0.8.0"):
         found = names.of_all_versions(run.label, run.identity)
         assert OF_0_8.get(source, run.folder.name) in found
 

@@ -37,7 +37,9 @@ WRAPPED = {
     for name, run in states.read(file).items()
 }
 TODAY = {"adapted": "correction", "mixed_estimates": "offset"}
+OF_0_16 = "7a456a10"
 CONVERTED = (*states.RELATIVE, *states.STAMPED, "zero_one_adam")
+"""Algorithms whose states need ``saving.upgrade`` if they are of 0.16 or earlier."""
 
 
 @functools.cache
@@ -85,7 +87,13 @@ def test_training_from_an_upgraded_state_matches_the_old_version(name):
     assert_continues_as_it_did(name, "2ad59cb")
 
 
-@pytest.mark.release_except(*(f"{LAST}-{x}" for x in ("local_sgd", *states.RELATIVE)))
+@pytest.mark.release_except(*states.RELATIVE)
+@pytest.mark.parametrize("name", CONVERTED)
+def test_training_from_a_converted_state_of_0_16_matches_that_release(name):
+    assert_continues_as_it_did(name, OF_0_16)
+
+
+@pytest.mark.release_except(f"{LAST}-local_sgd", f"{LAST}-powersgd")
 @pytest.mark.parametrize("name", STORED[LAST], ids=f"{LAST}-{{}}".format)
 def test_training_from_a_state_of_the_last_release_matches_that_release(name):
     assert_continues_as_it_did(name, LAST)
@@ -169,7 +177,7 @@ def test_a_pickled_state_for_bfloat16_goes_on(version, name):
         np.testing.assert_allclose(now, then, rtol=1e-6, atol=atol)
 
 
-@pytest.mark.release_except(f"{LAST}-d2")
+@pytest.mark.release_except(f"{OF_0_16}-d2", f"{LAST}-d2")
 @pytest.mark.parametrize(("name", "run"), DOORS.values(), ids=DOORS)
 def test_the_states_of_both_doors_have_the_structure_that_was_stored(name, run):
     case = states.case_of(name, run.options)
@@ -181,7 +189,7 @@ def test_the_states_of_both_doors_have_the_structure_that_was_stored(name, run):
     assert describe(like) == describe(stored)
 
 
-@pytest.mark.release_except(f"{LAST}-gradient_allreduce", f"{LAST}-exact_diffusion")
+@pytest.mark.release_except(f"{LAST}-gradient_allreduce", f"{OF_0_16}-exact_diffusion")
 @pytest.mark.parametrize(("name", "run"), DOORS.values(), ids=DOORS)
 def test_both_doors_go_on_from_a_stored_state_as_the_release_did(name, run):
     case = states.case_of(name, run.options)
@@ -195,9 +203,7 @@ def test_both_doors_go_on_from_a_stored_state_as_the_release_did(name, run):
         np.testing.assert_allclose(np.float32(x), then, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize(
-    "name", sorted(STORED[LAST].keys() - {*CONVERTED}), ids=f"{LAST}-{{}}".format
-)
+@pytest.mark.parametrize("name", sorted(STORED[LAST]), ids=f"{LAST}-{{}}".format)
 def test_orbax_restores_the_last_release_straight_into_init(name, tmp_path):
     """A state that does not needs an upgrade step in the changelog."""
     stored = {}
@@ -245,11 +251,11 @@ def test_one_template_can_upgrade_several_stored_states():
     assert not any(x.is_deleted() for x in jax.tree.leaves(like))
 
 
-@pytest.mark.release_except("b9aecef4-d2", f"{LAST}-relay_sgd")
+@pytest.mark.release_except("b9aecef4-d2", f"{OF_0_16}-relay_sgd")
 @pytest.mark.parametrize(
     ("version", "name"),
     [("2ad59cb", name) for name in states.CHANGED]
-    + [(version, name) for version in ("b9aecef4", LAST) for name in CONVERTED],
+    + [(version, name) for version in ("b9aecef4", OF_0_16) for name in CONVERTED],
 )
 def test_upgrade_gives_the_same_state_for_every_way_of_saving_it(
     version, name, tmp_path
@@ -268,7 +274,9 @@ def test_upgrade_gives_the_same_state_for_every_way_of_saving_it(
             assert a.dtype == b.dtype and bool((a == b).all())
 
 
-@pytest.mark.release_except("88d66c4-accumulate", "88d66c4-int8", f"{LAST}-*diffusion*")
+@pytest.mark.release_except(
+    "88d66c4-accumulate", "88d66c4-int8", f"{OF_0_16}-*diffusion*"
+)
 @pytest.mark.parametrize(("name", "run"), WRAPPED.values(), ids=WRAPPED)
 def test_pickled_states_of_wrappers_go_on_as_they_did(name, run, tmp_path):
     init, step = wrapped_training(name)
@@ -287,23 +295,23 @@ def wrapped_training(name: str):
 
 @pytest.mark.parametrize("name", CONVERTED)
 def test_an_old_state_is_refused_with_the_name_of_upgrade(name):
-    run = STORED[LAST][name]
+    run = STORED[OF_0_16][name]
     case = states.case_of(name, run.options)
     x, state = pickle.loads(run.pickle)
     own = state[case.placement == "weight"] if type(state) is tuple else state
     with pytest.raises(ValueError, match=r"earlier version saved.*saving\.upgrade"):
         case.make("w").update(x, own, x)
     with pytest.raises(ValueError, match=r"saving\.upgrade"):
-        loop_of(name, LAST).step((x, state), checks.targets(4))
-    like = jax.eval_shape(loop_of(name, LAST).init)
+        loop_of(name, OF_0_16).step((x, state), checks.targets(4))
+    like = jax.eval_shape(loop_of(name, OF_0_16).init)
     with pytest.raises(ValueError, match="field names of the state dict"):
         serialization.from_bytes(like, serialization.to_bytes((x, state)))
 
 
 @pytest.mark.parametrize("name", states.RELATIVE)
 def test_the_model_of_an_old_copy_is_found_or_asked_for(name):
-    x, state = pickle.loads(STORED[LAST][name].pickle)
-    new_x, new = jax.eval_shape(loop_of(name, LAST).init)
+    x, state = pickle.loads(STORED[OF_0_16][name].pickle)
+    new_x, new = jax.eval_shape(loop_of(name, OF_0_16).init)
     right = states.by_path(saving.upgrade((x, state), (new_x, new))[1])
     ema = jax.tree.map(lambda x: 0.99 * x, x)
     named = {"ema": ema, "opt": state, "params": x}
@@ -335,7 +343,7 @@ def test_an_old_copy_finds_a_parameter_whose_path_ends_that_of_another():
 
 @pytest.mark.release_except("b9aecef4-d2")
 @pytest.mark.parametrize("name", ["choco_sgd", "d2", "relay_sgd", "ecd_psgd"])
-@pytest.mark.parametrize("version", ["b9aecef4", LAST])
+@pytest.mark.parametrize("version", ["b9aecef4", OF_0_16])
 def test_upgrade_continues_checkpoints_of_local_training(version, name, tmp_path):
     _, run = DOORS[f"{version}-{name}"]
     algorithm = states.case_of(name, run.options).make("workers")
@@ -343,7 +351,7 @@ def test_upgrade_continues_checkpoints_of_local_training(version, name, tmp_path
     tree = pickle.loads(run.pickle)
     saved = *ways(tree, tmp_path), jax.tree.leaves(tree)
     opened = [saving.upgrade(stored, step.abstract()) for stored in saved]
-    if (version, name) == (LAST, "choco_sgd"):  # its arrays have not changed
+    if (version, name) == (OF_0_16, "choco_sgd"):  # its arrays have not changed
         opened.append(pickle.loads(run.pickle))
     else:
         with pytest.raises(ValueError, match=r"local_training: .*saving\.upgrade"):

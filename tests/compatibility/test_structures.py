@@ -53,7 +53,8 @@ def records_of(name: str):
     for commit, version in VERSIONS.items():
         for dtype in structures.DTYPES if name in RECORDS[commit] else ():
             record = RECORDS[commit][name]
-            yield version, dtype, record["options"], record[dtype]
+            options = states.todays_options(commit, name, record["options"])
+            yield version, dtype, repr(options), record[dtype]
 
 
 def era_of(version: str) -> str:

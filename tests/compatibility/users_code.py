@@ -1,6 +1,6 @@
 """Tasks, evaluations and algorithms as users write them; ``own_runs.py`` stores a copy.
 
-They have no annotations, plain tuples as states, and metrics of their own.
+They have few annotations, plain tuples as states, and metrics of their own.
 """
 
 import jax
@@ -11,6 +11,7 @@ from flax import linen as nn
 
 import bagua_jax
 from bagua_jax import algorithms
+from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.tasks import Data, Task, from_model
@@ -136,7 +137,7 @@ def fedavg(local_steps=2, *, axis_name):
 
 
 @algorithm("gradient")
-def full(up_compressor, share, *, axis_name):
+def full(up_compressor: Compressor, share: float, *, axis_name):
     def update(grads, state, params, *, full_gradient_fn, **extra):
         mixed = grads + share * (full_gradient_fn(params) - grads)
         payload, _ = up_compressor.compress(jax.random.key(0), mixed, ())

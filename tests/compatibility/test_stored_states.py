@@ -12,6 +12,7 @@ import orbax.checkpoint as ocp
 import pytest
 from compatibility import doors, states, wrapped_states
 from flax import serialization
+from releases import FORMATS
 from releases import LAST_RELEASE as LAST
 
 from bagua_jax import saving
@@ -116,18 +117,18 @@ def assert_continues_as_it_did(name: str, version: str) -> None:
     after = states.by_path(state[0])
     assert after.keys() == run.after.keys()
     for path, x in run.after.items():
-        now = without_late_part(name, path, after[path], x)
+        now = without_late_part(version, name, path, after[path], x)
         np.testing.assert_allclose(now, x, rtol=1e-6, atol=1e-6)
         assert np.abs(run.state["[0]" + path] - x).max(initial=0) > 1e-3
 
 
-def without_late_part(name, path, now, then):
+def without_late_part(version, name, path, now, then):
     """Take the old numbers where today's ``zero_one_adam`` must differ.
 
-    The block's last entry has no variance, so it was never trained. The 17 entries of
-    its owner share the scale of a message.
+    The block's last entry has no variance, so until 0.16 it was never trained. The 17
+    entries of its owner share the scale of a message.
     """
-    if (name, path) != ("zero_one_adam", "['block']"):
+    if (name, path) != ("zero_one_adam", "['block']") or FORMATS[version] >= 7:
         return now
     return np.where(np.arange(60).reshape(12, 5) >= 60 - 17, then, now)
 
@@ -173,19 +174,24 @@ def test_a_pickled_state_for_bfloat16_goes_on(version, name):
     for path, x in states.by_path(state[0]).items():
         then = np.float32(run.after[path])
         atol = 1e-6 + units * 2.0**-8 * np.abs(then).max()
-        now = without_late_part(name, path, np.float32(x), then)
+        now = without_late_part(version, name, path, np.float32(x), then)
         np.testing.assert_allclose(now, then, rtol=1e-6, atol=atol)
 
 
 @pytest.mark.release_except(f"{OF_0_16}-d2", f"{LAST}-d2")
-@pytest.mark.parametrize(("name", "run"), DOORS.values(), ids=DOORS)
-def test_the_states_of_both_doors_have_the_structure_that_was_stored(name, run):
+@pytest.mark.parametrize("key", DOORS)
+def test_the_states_of_both_doors_have_the_structure_that_was_stored(key):
+    release = key.partition("-")[0]
+    name, run = DOORS[key]
     case = states.case_of(name, run.options)
     like = doors.door(case.make("workers"), case.placement)[0]
     describe = lambda tree: jax.tree.map(lambda x: (x.shape, x.dtype), tree)  # noqa: E731
     stored = saving.upgrade(run.pickle)
-    if name in CONVERTED and case.placement == "weight":
-        stored = saving.upgrade(stored, like)
+    if case.placement == "weight" and release in FORMATS:
+        if name in CONVERTED and FORMATS[release] < 7:
+            stored = saving.upgrade(stored, like)
+        elif FORMATS[release] < 8:  # local_training had no empty entry
+            like = {entry: x for entry, x in like.items() if x is not None}
     assert describe(like) == describe(stored)
 
 

@@ -256,6 +256,16 @@ def test_the_table_is_what_the_command_prints(tmp_path: Path):
     assert min(float(accuracy) for _, accuracy, *_ in found) > int(least)
 
 
+def test_the_table_of_the_demo_has_all_its_rows_and_bold_marks_the_best():
+    _, section = Page("benchmarks/README.md").text.split("\n## The demo\n")
+    rows = re.findall(r"^\| `(\w+)`[^|]*\|(.*)\|$", section.split("\n## ")[0], re.M)
+    demo = config.load("demo")
+    assert [name for name, _ in rows] == [entry.name for entry in demo.algorithms]
+    for column in zip(*(cells.split("|") for _, cells in rows), strict=True):
+        numbers = [float(cell.strip(" *%")) for cell in column]
+        assert ["**" in cell for cell in column] == [x == max(numbers) for x in numbers]
+
+
 def test_shell_blocks_run_in_order(tmp_path: Path):
     for block in README.of("yaml"):
         (tmp_path / "pasted.yaml").write_text(block.text, encoding="utf-8")

@@ -63,7 +63,7 @@ test-processes: PATHS = $(call with-examples,asynchrony elastic processes)
 test-lab: PATHS = $(call with-examples,experiments theory virtual network) tests/notebooks \
     $(wildcard experiments/*.py tests/test_benchmark*.py)
 test-release: PATHS = tests/compatibility tests/laptops tests/packaging \
-    $(patsubst %,tests/test_%.py,api_page ci come_from docs imports public readme recipes sets site trainers your_script your_script_nnx)
+    $(patsubst %,tests/test_%.py,api_page ci come_from docs guide_fragments imports public readme recipes sets site trainers your_script your_script_nnx)
 
 # Tests start hundreds of processes, and each would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE

@@ -246,7 +246,7 @@ def range_notes(
     """Explain ranges, and a missing mark for the best; then name the cures."""
     notes = []
     if any(estimate.is_range for estimate in shown):
-        notes.append("A range is all that the records tell about a number.")
+        notes.append("A range means that the records do not give the exact number.")
     if is_undecided:
         notes.append("Costs are not ranked if the records cannot tell them apart.")
     if not notes:

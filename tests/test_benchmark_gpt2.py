@@ -157,7 +157,8 @@ def test_only_steps_on_a_slow_link_are_timed_and_no_loss_is_taken_there(gpt2):
     fast, slow = "unshaped", "100mbit"
     expected = [("loss", fast), (2, fast), (1, slow), ("loss", fast), (1, slow)]
     assert workers.orders == expected
-    assert one.times == {slow: {"seconds": [3.5], "bytes": 8, "peak_bytes": 9}}
+    times = {"seconds": [3.5], "medians": [3.5], "bytes": 8, "peak_bytes": 9}
+    assert one.times == {slow: times}
     assert one.losses == [(0, 9), (3, 3)]
 
 
@@ -213,11 +214,11 @@ def test_the_headline_compares_the_turns_of_each_repeat(gpt2):
     seconds = {"background_4bit": [1, 2, 3], "torchft": [4, 4, 20], "ddp": [9, 9, 9]}
     seconds |= {"diloco": [3, 3, 3], "post_local_sgd": [2, 2, 2]}
     times = {
-        case: {network: {"seconds": seconds[case]} for network in networks}
+        case: {x: {"seconds": seconds[case], "medians": [1, 2, 9]} for x in networks}
         for cases, networks in headline.RUNS.items()
         for case in cases
     }
     steps = dict.fromkeys(seconds, 100) | {"background_4bit": 200}
     table = headline.table({"times": times, "steps": steps})
-    assert "| 4.00 (4.00 to 20.00) | 400 | 0.500 (0.300 to 1.000) |" in table
+    assert "| 2.00 | 4.00 (4.00 to 20.00) | 400 | 0.500 (0.300 to 1.000) |" in table
     assert table.endswith("| 200 | 1.500 (1.500 to 1.500) |")

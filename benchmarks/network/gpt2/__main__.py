@@ -151,9 +151,11 @@ class Training:
             if self._step % every == 0:
                 self._evaluate()
         if network != FAST and is_timed:
-            found = self.times.setdefault(network, {"seconds": []})
-            seconds = statistics.mean(s for a in answers for s in a["seconds"])
+            found = self.times.setdefault(network, {"seconds": [], "medians": []})
+            each = [s for answer in answers for s in answer["seconds"]]
+            seconds = statistics.mean(each)
             found["seconds"].append(seconds)
+            found["medians"].append(statistics.median(each))
             found["bytes"] = statistics.mean(a["bytes"] for a in answers)
             found["peak_bytes"] = max(a["peak_bytes"] for a in answers)
             self._console.print(f"  {self._case}: {seconds:.3f} s per step, {network}")

@@ -4,7 +4,8 @@ The two cases of a pair stay loaded and take turns, which needs 16 GB of memory.
 mostly waits for the link, and runs alone. A repeat is a round of local steps, or one
 step of DDP, and every second repeat reverses the order. The steps to DDP's loss are
 read from the stored curves of ``python -m benchmarks.network.gpt2``, because losses do
-not depend on the link. A ratio compares the turns of one repeat.
+not depend on the link. A ratio compares the turns of one repeat. Most steps of a round
+exchange nothing, so its median step shows how fast each side computes.
 """
 
 import argparse
@@ -91,8 +92,8 @@ def table(facts: dict) -> str:
         middle = statistics.median(values)
         return f"{middle:{form}} ({min(values):{form}} to {max(values):{form}})"
 
-    lines = ["| link | case | s per step | s to loss | ours / theirs |"]
-    lines.append("|---|---|--:|--:|--:|")
+    lines = ["| link | case | median step | s per step | s to loss | ours / theirs |"]
+    lines.append("|---|---|--:|--:|--:|--:|")
     for cases, network in itertools.product((CASES, PLAIN), report.NETWORKS):
         first, title = next(iter(cases)), report.RATES[network]
         if network not in facts["times"].get(first, {}):
@@ -102,7 +103,9 @@ def table(facts: dict) -> str:
             own = to_loss(facts, case, network)
             ratios = [a / b for a, b in zip(ours, own, strict=True)]
             ratio = "" if case == first else cell(ratios, ".3f")
-            step = cell(facts["times"][case][network]["seconds"], ".2f")
+            times = facts["times"][case][network]
+            median = statistics.median(times["medians"])
+            step = f"{median:.2f} | {cell(times['seconds'], '.2f')}"
             seconds = statistics.median(own)
             lines.append(f"| {title} | {name} | {step} | {seconds:,.0f} | {ratio} |")
     return "\n".join(lines)

@@ -6,7 +6,7 @@
 #     make check         lint, and run the fast tests at the same time
 #     make format        format the code, and fix what ruff can fix
 #   The environment:
-#     make install       install what development needs into .venv, with a jax that NNX accepts
+#     make install       install what development needs into .venv
 #     make clean         remove the environment and all build results
 #   Pages and results:
 #     make docs          build the documentation site: docs/_build/index.html
@@ -72,7 +72,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
 .PHONY: help demo published notebooks tables trainers docs test test-all test-ci test-gpu \
     test-oracles gpu-tests test-data data-tests test-cluster cluster-tests install install-cluster \
-    test-oldest test-windows check fast quick users newest lint format clean $(PARTS)
+    test-oldest test-windows check fast users newest lint format clean $(PARTS)
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -88,13 +88,7 @@ published: $(EXPERIMENTS)
 	    $(BIN)/bagua-jax run $$config; \
 	done
 
-# The tests of NNX need an older jax. So that the environment of `make demo` keeps its
-# newer one, the tests then get their own. `make install` puts them into the same.
-test:
-	@venv=$(VENV); [ ! -e $(EXPERIMENTS) ] || [ -e $(DEV) ] || venv=$(VENV)-test; \
-	$(MAKE) --no-print-directory quick VENV=$$venv
-
-quick: $(DEV)
+test: $(DEV)
 	@echo 'These are the quick tests. `make test-all` runs every test.'
 	$(BIN)/pytest $(IN_TWO) $(if $(filter ci,$(SET)),,--allow-deprecations) $(call marked,quick)
 
@@ -197,7 +191,7 @@ format: $(DEV)
 	$(BIN)/ruff format .
 
 clean:
-	rm -rf .venv $(addprefix .venv-,gpu oldest oldest-gpu test trainers users windows)
+	rm -rf .venv $(addprefix .venv-,gpu oldest oldest-gpu trainers users windows)
 	rm -rf build dist *.egg-info docs/_build docs/api
 
 # venv installs pip last: if pip exists, the environment is complete.

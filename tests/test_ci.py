@@ -112,25 +112,6 @@ def test_the_newest_python_is_skipped_only_if_it_is_unavailable(
     assert ("trained" in lines) == (python and missing != "[experiments]")
 
 
-@pytest.mark.parametrize(
-    ("installed", "used"),
-    [
-        ((), ".venv"),
-        (("experiments",), ".venv-test"),
-        (("experiments", "dev"), ".venv"),
-    ],
-)
-def test_make_test_leaves_the_jax_of_the_demo_alone(tmp_path, installed, used):
-    for name in ("Makefile", "pyproject.toml"):
-        shutil.copy(ROOT / name, tmp_path)
-    (tmp_path / "tests").mkdir()
-    for extra in installed:
-        script(tmp_path / f".venv/.installed-{extra}", "")
-    status, lines = run("make", "-n", "test", cwd=tmp_path)
-    assert status == 0 and lines[-1].startswith(f"{used}/bin/pytest ")
-    assert all(x.startswith(f"{used}/") for x in lines if "pip install" in x)
-
-
 def test_ci_runs_the_commands_of_make_demo_on_the_jax_of_users():
     script = (ROOT / ".ci/as-users").read_text("utf-8")
     script = " ".join(script.replace('"', "").replace("$work/", "").split())

@@ -740,4 +740,4 @@ def test_a_command_that_cannot_import_nnx_names_the_extra(lab, monkeypatch, sour
     status, _, complaint = lab.run(task=f"{module}:task")
     complaint = " ".join(complaint.split())
     assert status and "removed_name" in complaint
-    assert "Install the extra bagua-jax[flax]" in complaint
+    assert "pip install --upgrade flax" in complaint

@@ -291,29 +291,10 @@ def test_messages_name_the_extra_that_provides_a_module():
         assert not unnamed, f"{extra} brings {unnamed}, which extras.EXTRAS misses"
 
 
-def test_only_the_extras_that_need_nnx_limit_jax():
-    optional = project()["optional-dependencies"]
-
-    def limits_jax(extra):
-        return any(
-            any(map(limits_jax, x.extras))
-            if x.name == "bagua-jax"
-            else x.name == "jax" and "0.12.2" not in x.specifier
-            for x in map(Requirement, optional[extra])
-        )
-
-    assert [*filter(limits_jax, optional)] == ["flax", "dev"]
-    (jax,) = (x for x in map(Requirement, optional["flax"]) if x.name == "jax")
-    assert "0.12.1" in jax.specifier and "0.12.2" not in jax.specifier
-
-
-def test_a_suggested_extra_takes_the_gpu_plugin_along_with_jax(monkeypatch, tmp_path):
-    plugin = tmp_path / "jax_cuda12_plugin-0.12.2.dist-info"
-    plugin.mkdir()
-    (plugin / "METADATA").write_text("Name: jax-cuda12-plugin\nVersion: 0.12.2\n")
-    monkeypatch.syspath_prepend(tmp_path)
-    assert '"jax<0.12.2" "jax[cuda12-local]"' in extras.install("flax")
-    assert "cuda" not in extras.install("s3")
+def test_no_extra_keeps_users_from_the_newest_jax():
+    lists = project()["optional-dependencies"].values()
+    needs = [Requirement(x) for own in lists for x in own]
+    assert {x.operator for n in needs if n.name == "jax" for x in n.specifier} == {">="}
 
 
 def test_a_clone_is_suggested_if_the_package_is_not_installed(monkeypatch):

@@ -36,20 +36,12 @@ EXTRAS: Mapping[str, tuple[str, ...]] = {
 }
 """The import names of the modules that each extra installs."""
 
-_PLUGINS = {
-    "jax-cuda12-plugin": "jax[cuda12-local]",
-    "jax-cuda13-plugin": "jax[cuda13-local]",
-    "libtpu": "jax[tpu]",
-}
-"""The requirement that keeps each plugin at the version of jax."""
-
 
 def install(extra: str) -> str:
     """Return the instruction that installs an extra.
 
     The name bagua-jax is not ours on PyPI, so the command never asks pip for it. It
     lists the requirements of the extra, or installs from a clone if they are unknown.
-    If they may change jax, it also lists the installed plugins for GPUs and TPUs.
 
     Example:
         >>> install("async")  # doctest: +ELLIPSIS
@@ -61,15 +53,9 @@ def install(extra: str) -> str:
         declared = []
     found = (re.fullmatch(rf"(.+?) *; *extra == .{extra}.", each) for each in declared)
     needed = [match[1] for match in found if match]
-    if any(each.startswith("jax<") for each in needed):
-        needed += [each for name, each in _PLUGINS.items() if _is_installed(name)]
     words = " ".join(f'"{each}"' for each in needed)
     words = words or f'".[{extra}]" in a clone of bagua_jax'
     return f"Install the extra bagua-jax[{extra}]: pip install {words}"
-
-
-def _is_installed(package: str) -> bool:
-    return any(importlib.metadata.distributions(name=package))
 
 
 def missing(error: ImportError, who: str) -> str:
@@ -96,9 +82,9 @@ def missing(error: ImportError, who: str) -> str:
 
 
 def without_nnx(error: BaseException | None) -> str:
-    """Name the extra flax if an error, or a cause of it, is a failed import of NNX.
+    """Name the cure if an error, or a cause of it, is a failed import of NNX.
 
-    Only that extra keeps jax at a version with which ``flax.nnx`` can be imported.
+    NNX imports private names of jax, so a new jax may need a new flax.
     """
     while error is not None:
         frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
@@ -108,6 +94,9 @@ def without_nnx(error: BaseException | None) -> str:
             for frame in frames
         ):
             version = importlib.metadata.version("jax")
-            return f"flax.nnx cannot be imported with jax {version}. {install('flax')}"
+            return (
+                f"flax.nnx cannot be imported with jax {version}. Upgrade flax: "
+                "pip install --upgrade flax"
+            )
         error = error.__context__
     return ""

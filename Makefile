@@ -30,11 +30,11 @@
 #     make trainers      run MaxText, levanter, Keras and others; TRAINERS=keras runs one
 #
 # A new environment gets the system's python3 if that is suitable, or else another installed
-# Python, also of pyenv, asdf, mise or uv. PYTHON=python3.12 chooses one. VENV=FOLDER uses
+# Python, also of pyenv, asdf, mise or uv. PYTHON=python3.15 chooses one. VENV=FOLDER uses
 # another environment.
 
 PYTHON ?= python3
-OTHER_PYTHONS := $(if $(filter python3,$(PYTHON)),$(addprefix python3.,14 13 12 11 15 16) python)
+OTHER_PYTHONS := $(if $(filter python3,$(PYTHON)),$(addprefix python3.,14 15 13 12 16) python)
 VENV ?= .venv
 BIN := $(VENV)/bin
 EXPERIMENTS := $(VENV)/.installed-experiments
@@ -130,9 +130,9 @@ data-tests: $(DATA)
 # With SET=ci, only the quick tests.
 test-oldest: export PIP_CONSTRAINT := $(CURDIR)/.ci/oldest.txt
 test-oldest:
-	@$(MAKE) --no-print-directory $(if $(filter ci,$(SET)),test,test-ci) PYTHON=python3.11 VENV=.venv-oldest
+	@$(MAKE) --no-print-directory $(if $(filter ci,$(SET)),test,test-ci) PYTHON=python3.12 VENV=.venv-oldest
 ifneq ($(SET),ci)
-	@$(MAKE) --no-print-directory gpu-tests PYTHON=python3.11 VENV=.venv-oldest-gpu
+	@$(MAKE) --no-print-directory gpu-tests PYTHON=python3.12 VENV=.venv-oldest-gpu
 endif
 
 test-windows:

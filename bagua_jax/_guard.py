@@ -12,7 +12,7 @@ the old and the new state are in memory together.
 import functools
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -25,7 +25,6 @@ from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors.numerics import all_finite, is_finite
 
 _Update = Callable[..., Any]
-_Transform = TypeVar("_Transform", bound=optax.GradientTransformation)
 
 _IS_OFF = jax.make_user_context(False)
 
@@ -35,7 +34,7 @@ def off() -> AbstractContextManager:
     return _IS_OFF(True)
 
 
-def unguarded(tx: _Transform) -> _Transform:
+def unguarded[Transform: optax.GradientTransformation](tx: Transform) -> Transform:
     """Return a transform that runs without any guard, and is otherwise the same."""
     known = facts.of(tx)._replace(is_guarded=True)
     new = tx._replace(update=_wrapped(_unguarded_update, tx.update, known))

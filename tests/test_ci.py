@@ -56,6 +56,8 @@ def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
     tmp_path: Path, failing: str
 ):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    shutil.copy(ROOT / ".python-version", tmp_path)
+    script(tmp_path / ".ci/find-python", f"#!/bin/sh\necho {sys.executable}")
     script(
         tmp_path / "bin" / "make",
         f"""#!/bin/sh
@@ -83,7 +85,7 @@ def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
             "nothing",
             0,
             0,
-            "make newest: skipped, there is no Python above 3.11.",
+            "make newest: skipped, there is no Python 3.14 or later.",
         ),
         *(
             (True, x, 0, 2, "no package")
@@ -182,7 +184,13 @@ def test_find_python_skips_the_shim_of_an_inactive_version(tmp_path: Path):
 
 @pytest.mark.skipif(
     subprocess.run(
-        ["/usr/bin/env", "-i", "/usr/bin/python3", "-c", "import ensurepip, tomllib"],
+        [
+            "/usr/bin/env",
+            "-i",
+            "/usr/bin/python3",
+            "-c",
+            "import ensurepip; type New = int",
+        ],
         stderr=subprocess.DEVNULL,
     ).returncode
     != 0,
@@ -197,17 +205,18 @@ def test_find_python_prefers_the_system_python(tmp_path: Path):
     assert found == (0, ["/usr/bin/python3"])
 
 
-@pytest.mark.parametrize("has_newer", [False, True])
-def test_ci_takes_a_newer_python_or_says_that_it_has_none(tmp_path, has_newer):
+@pytest.mark.parametrize("installed", ["python3.98", "python3.99"])
+def test_ci_needs_the_python_that_the_project_names(tmp_path, installed):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
-    find = f"echo {sys.executable}" if has_newer else "exit 1"
+    (tmp_path / ".python-version").write_text("3.99\n")
+    find = f'[ "$1" = {installed} ] && echo {sys.executable}'
     script(tmp_path / ".ci/find-python", f"#!/bin/sh\n{find}")
     script(tmp_path / "bin/make", '#!/bin/sh\necho "$1 $PYTHON $PIP_CONSTRAINT."')
     script(tmp_path / "bin/micromamba", "#!/bin/sh\nexit 1")
     path = f"{tmp_path / 'bin'}:{os.environ['PATH']}"
-    _, lines = run(".ci/run", cwd=tmp_path, PATH=path)
-    assert f"test-ci {sys.executable if has_newer else 'python3'} ." in lines
-    assert ("NOT TESTED" in lines[-2]) != has_newer
+    status, lines = run(".ci/run", cwd=tmp_path, PATH=path)
+    has_run = f"test-ci {sys.executable} ." in lines
+    assert has_run == (status == 0) == (installed == "python3.99")
 
 
 def test_make_test_does_not_lint_and_only_ci_fails_on_deprecations():
@@ -220,7 +229,7 @@ def test_make_test_does_not_lint_and_only_ci_fails_on_deprecations():
 @pytest.mark.parametrize(
     ("flaw", "words"),
     [
-        ("sys.version_info = (3, 9, 6)", "is Python 3.9, and bagua_jax needs 3.11"),
+        ("sys.version_info = (3, 11, 6)", "is Python 3.11, and bagua_jax needs 3.12"),
         ("sys.modules['ensurepip'] = None", "-venv"),
         ("sys.platform = 'darwin'; platform.machine = lambda: 'x86_64'", "Intel Macs"),
         ("sys.platform = 'win32'", "WSL"),

@@ -24,7 +24,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
       - run: make test-${{ matrix.part }} PYTHON=python3.14
 
   other:
@@ -43,7 +43,7 @@ jobs:
         with:
           python-version: |
             3.14
-            3.11
+            3.12
       - run: make ${{ matrix.target }} PYTHON=python3.14
 
   mac:
@@ -55,7 +55,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
       - run: make demo test
       - run: .venv/bin/python tests/laptops/tour.py
 

@@ -6,13 +6,11 @@ would copy an attribute to a wrapper that behaves differently. So a chain has no
 
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
-
-_Transform = TypeVar("_Transform", bound=optax.GradientTransformation)
 
 LARGEST = 2.0**50
 """Sums, and sums of squares, of many such numbers are still finite in float32."""
@@ -64,7 +62,9 @@ def of_parts(transform: Any) -> Facts:
     return Facts(own.is_linear, own.hides_nothing, own.stays_finite)
 
 
-def stated(transform: _Transform, facts: Facts) -> _Transform:
+def stated[Transform: optax.GradientTransformation](
+    transform: Transform, facts: Facts
+) -> Transform:
     """Return a transform that has these facts, and is otherwise the same."""
     update = functools.partial(_run, transform.update, facts)
     return transform._replace(update=functools.update_wrapper(update, transform.update))

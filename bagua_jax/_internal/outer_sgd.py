@@ -8,24 +8,22 @@ config and ``optax.inject_hyperparams`` do.
 import functools
 import inspect
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import jax.core
 import optax
 
 from bagua_jax._internal.in_optax import effects
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 _REPLACED = "outer_learning_rate", "outer_momentum"
 REPLACES = {"outer_optimizer": _REPLACED}
 
 
-def refuses_ignored(factory: Callable[_P, _T]) -> Callable[_P, _T]:
+def refuses_ignored[**P, T](factory: Callable[P, T]) -> Callable[P, T]:
     """Decorate an algorithm that has all three arguments as keywords."""
 
     @functools.wraps(factory)
-    def make(*args: _P.args, **options: _P.kwargs) -> _T:
+    def make(*args: P.args, **options: P.kwargs) -> T:
         tx = factory(*args, **options)
         _refuse(factory, options, _changed(factory, options) | _named(options))
         return tx

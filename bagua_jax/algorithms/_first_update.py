@@ -7,7 +7,7 @@ round, where each worker copies other weights. Such copies would never meet.
 
 import itertools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -19,10 +19,8 @@ from bagua_jax._internal.jaxprs import offsets
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax.primitives import AxisName, _agreement, _owned
 
-State = TypeVar("State", bound=optax.OptState)
 
-
-def renewed(
+def renewed[State: optax.OptState](
     state: State,
     field: str,
     params: optax.Params,
@@ -95,7 +93,7 @@ def renewed(
     return state_fields.changed(state, field, lambda _: structure.unflatten(copies))
 
 
-def _needs_common_start(
+def _needs_common_start[State: optax.OptState](
     step: Callable[[State, optax.Params], Any],
     state: State,
     field: str,

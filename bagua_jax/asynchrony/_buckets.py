@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
-from typing import TypeVar
 
 from bagua_jax.asynchrony.stores import Unreachable, checked
 
@@ -25,9 +24,6 @@ _POLL_S = 0.05, 2.0  # shortest and longest pause between two lists of a place
 _POLL_SHARE = 0.1  # the pause is this share of the time since the place changed
 _RETRY_S = 0.1, 8.0  # shortest and longest pause after a temporary error
 _PROBE = "written_once"
-
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 
 class Bucket(abc.ABC):
@@ -174,9 +170,9 @@ def reply_s(sent_bytes: int) -> float:
     return SILENCE_S + min(sent_bytes, _BUFFERED_BYTES) / _SLOWEST_RATE
 
 
-def at_once(
-    request: Callable[[_Item], _Result], items: Sequence[_Item], most: int = AT_ONCE
-) -> list[_Result]:
+def at_once[Item, Result](
+    request: Callable[[Item], Result], items: Sequence[Item], most: int = AT_ONCE
+) -> list[Result]:
     """Make a request for each item, in up to ``most`` threads."""
     if len(items) < 2:
         return [*map(request, items)]

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 import jax
 import numpy as np
@@ -48,14 +48,13 @@ from bagua_jax.error_feedback import ErrorFeedback, Memory
 __all__ = ["Island"]
 
 _log = logging.getLogger(__name__)
-_Method = TypeVar("_Method", bound=Callable[..., Any])
 _MOST_REFUSALS = 3  # a learner stops after this many refused moves in a row
 _LOOK_S = 0.25  # seconds between two looks for a signal while a learner waits
 _NOTICE_S = 3.0  # how long a learner waits for the others after a signal
 _LEAVING_S = 15.0  # how long a learner that leaves retries a store that is down
 
 
-def _without_mesh(method: _Method) -> _Method:
+def _without_mesh[Method: Callable[..., Any]](method: Method) -> Method:
     """Run a method without the user's mesh.
 
     Compressors cannot slice arrays along the explicit axes of such a mesh.
@@ -68,7 +67,7 @@ def _without_mesh(method: _Method) -> _Method:
         with jax.set_mesh(None):
             return method(*args, **options)
 
-    return cast(_Method, call)
+    return cast(Method, call)
 
 
 class Island:

@@ -28,7 +28,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from bagua_jax._internal.system import durable, local_folders, nfs, redaction
 from bagua_jax._internal.system.busy_files import when_free
@@ -70,10 +70,7 @@ class Unreachable(OSError):
     """The store does not answer or cannot write; a later retry may succeed."""
 
 
-_Found = TypeVar("_Found")
-
-
-def patiently(act: Callable[[], _Found], stopped: threading.Event) -> _Found:
+def patiently[Found](act: Callable[[], Found], stopped: threading.Event) -> Found:
     """Call a function that uses a store, and retry until the store answers.
 
     Args:
@@ -401,7 +398,7 @@ def explained() -> Iterator[None]:
         raise
 
 
-def _with_parent_folder(file: str, make: Callable[[], _Found]) -> _Found:
+def _with_parent_folder[Found](file: str, make: Callable[[], Found]) -> Found:
     """Call a function that makes a file; create its folder if that is missing."""
     try:
         return make()

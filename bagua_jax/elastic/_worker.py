@@ -23,7 +23,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 import jax
 import jax.extend
@@ -48,7 +48,6 @@ from bagua_jax.training.workers import Workers
 __all__ = ["LINE", "Entry", "Line", "World", "run", "serve"]
 
 _HEARTBEAT_S = 1.0  # seconds between two heartbeats
-T = TypeVar("T")
 
 
 class _WorldEnded(BaseException):
@@ -254,7 +253,7 @@ class _StepTimer:
         self._resumed_at = time.perf_counter()
 
 
-def run(train: Callable[[World], T]) -> T:
+def run[T](train: Callable[[World], T]) -> T:
     """Run a training function, and call it again whenever a worker dies or joins.
 
     Each set of workers that train together is called a *world*.
@@ -292,7 +291,7 @@ def run(train: Callable[[World], T]) -> T:
     return serve(lambda line: train(World(line)))
 
 
-def serve(
+def serve[T](
     work: Callable[["Line"], T],
     workers: int | None = None,
     facts: Mapping[str, Any] | None = None,

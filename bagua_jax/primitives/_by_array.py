@@ -3,7 +3,6 @@
 import dataclasses
 import functools
 from collections.abc import Sequence
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -22,8 +21,6 @@ from bagua_jax.primitives.payloads import narrow, pack, row_of, unpack, wide_dty
 from bagua_jax.primitives.scatter_reduce import _gather_parts, _warn_if_flat
 from bagua_jax.primitives.shards import empty_like, node_shard, pad
 
-_Tree = TypeVar("_Tree")
-
 
 def is_needed(plan: Layout, compressor: Compressor) -> bool:
     """Return whether ``blockwise`` could round an array to zero next to another.
@@ -34,9 +31,9 @@ def is_needed(plan: Layout, compressor: Compressor) -> bool:
     return has_neighbours and _bundles.quantizer_of(compressor) is not None
 
 
-def mean(
-    tree: _Tree, plan: Layout, compressor: Compressor, axis_name: AxisName
-) -> _Tree:
+def mean[Tree](
+    tree: Tree, plan: Layout, compressor: Compressor, axis_name: AxisName
+) -> Tree:
     """Average a tree; each array is cut into parts and blocks as if it were alone.
 
     Args:

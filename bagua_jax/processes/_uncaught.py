@@ -22,17 +22,18 @@ def on_error(handler: Callable[[int], Any]) -> None:
 def on_exit(handler: Callable[[Any], Any]) -> None:
     """Call ``handler(code)`` for a ``SystemExit`` that nothing has caught.
 
-    Python has no hook for that. Since 3.12 it reports an exception that leaves the
-    outermost frame. With 3.11, only later look-ups of ``sys.exit`` can be seen.
+    Python has no hook for that, but it reports an exception that leaves the outermost
+    frame. If other tools occupy ``sys.monitoring``, only later look-ups of ``sys.exit``
+    can be seen.
     """
-    is_fatal, monitoring = _ends_this_process(), getattr(sys, "monitoring", None)
+    is_fatal, monitoring = _ends_this_process(), sys.monitoring
 
     def unwound(code, offset, error):
         if isinstance(error, SystemExit) and not sys._getframe(1).f_back and is_fatal():
             handler(error.code)
 
-    free = [k for k in (3, 4) if monitoring and not monitoring.get_tool(k)]
-    if monitoring and free:
+    free = [k for k in (3, 4) if not monitoring.get_tool(k)]
+    if free:
         event = monitoring.events.PY_UNWIND
         monitoring.use_tool_id(free[0], "bagua_jax")
         monitoring.register_callback(free[0], event, unwound)

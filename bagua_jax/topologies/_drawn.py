@@ -9,12 +9,8 @@ import dataclasses
 import functools
 import inspect
 from collections.abc import Callable, Iterator
-from typing import ParamSpec, TypeVar
 
 import numpy as np
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _RANDOM = ("random_matching", "erdos_renyi")
 
@@ -45,7 +41,7 @@ def watching(*salt: int) -> Iterator[Graphs]:
         _WATCHED.reset(token)
 
 
-def unless_seeded(factory: Callable[P, T]) -> Callable[P, T]:
+def unless_seeded[**P, T](factory: Callable[P, T]) -> Callable[P, T]:
     """Let a study choose the seed of a random graph, unless the caller wrote one."""
     position = list(inspect.signature(factory).parameters).index("seed")
 

@@ -6,7 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache, wraps
-from typing import Any, NamedTuple, ParamSpec
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -15,8 +15,6 @@ __all__ = ["MixingStep", "Send", "Topology"]
 # Limit on the messages per period. Building this many takes 1 s and 200 MB.
 MAX_MESSAGES = 2**20
 TOLERANCE = 1e-12  # for sums of weights in float64, and for exact averaging
-
-_P = ParamSpec("_P")
 
 
 class Send(NamedTuple):
@@ -212,12 +210,12 @@ class Topology(NamedTuple):
         return max(degrees)
 
 
-def keeps_arguments(factory: Callable[_P, Topology]) -> Callable[_P, Topology]:
+def keeps_arguments[**P](factory: Callable[P, Topology]) -> Callable[P, Topology]:
     """Store the arguments of each call, except ``n``, in its result."""
     signature = inspect.signature(factory)
 
     @wraps(factory)
-    def make(*args: _P.args, **kwargs: _P.kwargs) -> Topology:
+    def make(*args: P.args, **kwargs: P.kwargs) -> Topology:
         graph = factory(*args, **kwargs)
         _, *given = signature.bind(*args, **kwargs).arguments.items()
         return graph._replace(arguments=tuple(given))

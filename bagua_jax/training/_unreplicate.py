@@ -3,7 +3,7 @@
 import hashlib
 import time
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -16,8 +16,6 @@ from bagua_jax import processes
 from bagua_jax._internal import warning
 from bagua_jax.processes import coordinator
 
-State = TypeVar("State")
-
 _SECONDS_TO_WARN = 20
 _SECONDS_TO_FAIL = 3600
 _EVERY_PROCESS = (
@@ -26,7 +24,7 @@ _EVERY_PROCESS = (
 _CALLS = "bagua_jax.unreplicate"  # in the coordinator's store: a count for each process
 
 
-def unreplicate(state: State) -> State:
+def unreplicate[State](state: State) -> State:
     """Return one copy of a ``jax.pmap`` state, to save or to evaluate.
 
     It replaces ``flax.jax_utils.unreplicate`` and ``x[0]``, which return the first

@@ -187,7 +187,7 @@ def _without_figures(info: tarfile.TarInfo) -> tarfile.TarInfo | None:
 def unpack(version: Path, into: Path, name: str = ARCHIVE) -> Path:
     """Unpack the run folders of a version; return their folder."""
     with tarfile.open(version / name) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # 3.11.4+
+        archive.extraction_filter = tarfile.data_filter
         archive.extractall(into)
     return into / "runs"
 

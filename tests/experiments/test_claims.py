@@ -110,11 +110,7 @@ REFUSED = [
     ("[a.steps for x in y] < 1", ["is not allowed"]),
     ("__import__('os').system('true') < 1", ["is not allowed"]),
     ("(lambda: 1)() < a.steps", ["is not allowed"]),
-    # From Python 3.12 on, an f-string may contain its own kind of quotes.
-    (
-        "f'{a.steps}' < 1",
-        ["expression" if sys.version_info < (3, 12) else "not allowed"],
-    ),
+    ("f'{a.steps}' < 1", ["not allowed"]),
     ("1e400 < a.steps", ["too large"]),
 ]
 

@@ -4,7 +4,7 @@
 # Python comes from conda-forge, and jaxlib and all other wheels are those for Windows.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-top=$PWD/.venv-windows version=3.13
+top=$PWD/.venv-windows version=$(<.python-version)
 wine=$(command -v /usr/lib/wine/wine64 || command -v wine) && command -v micromamba >/dev/null || {
     echo "make test-windows needs micromamba and Wine (Debian: apt install wine wine64)." >&2
     exit 1

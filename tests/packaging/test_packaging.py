@@ -347,8 +347,7 @@ def test_sdist_contains_each_package_file_once_and_no_links(
 @pytest.mark.release
 def test_sdist_builds_the_same_wheel(sdist: Path, wheel: Path, tmp_path: Path):
     with tarfile.open(sdist) as archive:
-        safely = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}
-        archive.extractall(tmp_path, **safely)  # before 3.11.4 there is no filter
+        archive.extractall(tmp_path, filter="data")
     (unpacked,) = tmp_path.iterdir()
     again = build("wheel", unpacked, tmp_path / "wheel")
     assert again.name == wheel.name

@@ -13,7 +13,6 @@ uncaught = runpy.run_path({_uncaught.__file__!r})
 uncaught["on_error"](lambda status: print("error", status))
 uncaught["on_exit"](lambda code: print("exit", code))
 """
-NEWER = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs sys.monitoring")
 
 
 @pytest.mark.parametrize(
@@ -26,7 +25,7 @@ NEWER = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs sys.monitor
         ("try: sys.exit(3)\nfinally: print('first')", "first\nexit 3", 3),
         ("try: sys.exit(3)\nexcept SystemExit as e: print(e.code)", "3", 0),
         ("threading.Thread(target=sys.exit, args=[3]).start()", "", 0),
-        pytest.param("raise SystemExit(3)", "exit 3", 3, marks=NEWER),
+        ("raise SystemExit(3)", "exit 3", 3),
     ],
 )
 def test_a_handler_sees_how_the_program_ends(program, said, status):

@@ -5,15 +5,13 @@ marks and returns one that includes them all; for no marks it returns the empty 
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.jaxprs.running import evaluate
 
-Mark = TypeVar("Mark")
 
-
-def propagate(
+def propagate[Mark](
     jaxpr: Any,
     marks: Sequence[Mark],
     join: Callable[[Sequence[Mark]], Mark],
@@ -56,7 +54,7 @@ def operations_on(jaxpr: Any, inputs: Sequence[bool]) -> list[str]:
     return found
 
 
-def settle(
+def settle[Mark](
     form: forms.Known,
     marks: Sequence[Mark],
     join: Callable[[Sequence[Mark]], Mark],

@@ -337,7 +337,7 @@ def label(eqn: Any) -> str | None:
     return high.name if type(high).__name__ == "CheckpointName" else None
 
 
-def _split(
+def _split[T](
     xs: Sequence[T], first: int, second: int
 ) -> tuple[list[T], list[T], list[T]]:
     last = first + second

@@ -2,13 +2,11 @@
 
 import math
 from collections.abc import Collection
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 from jax.sharding import AbstractMesh, AxisType, Mesh
 from jax.sharding import PartitionSpec as P
-
-AnyMesh = TypeVar("AnyMesh", bound=Mesh | AbstractMesh)
 
 Layout = tuple[tuple[str, ...], ...]
 """For each dimension of an array, the mesh axes that shard it, outermost first."""
@@ -50,7 +48,7 @@ def unit_axes(mesh: Mesh | AbstractMesh) -> tuple[str, ...]:
     return tuple(axis for axis, size in mesh.shape.items() if size == 1)
 
 
-def auto_mesh(mesh: AnyMesh) -> AnyMesh:
+def auto_mesh[AnyMesh: Mesh | AbstractMesh](mesh: AnyMesh) -> AnyMesh:
     """Return the same devices and axes, with the explicit ones made automatic."""
     types = tuple(
         AxisType.Auto if kind == AxisType.Explicit else kind

@@ -8,15 +8,12 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-_Result = TypeVar("_Result")
 
 _PATIENCE_S = 10.0
 _PAUSE_S = 0.005
 
 
-def when_free(act: Callable[..., _Result], *args: object) -> _Result:
+def when_free[Result](act: Callable[..., Result], *args: object) -> Result:
     """Return ``act(*args)``; on Windows, try again while access is denied.
 
     Raises:

@@ -13,13 +13,12 @@ import secrets
 import sys
 import time
 from collections.abc import Callable, Iterator
-from typing import IO, TypeVar
+from typing import IO
 
 from bagua_jax._internal.system import nfs
 from bagua_jax._internal.system.busy_files import when_free
 
 Location = str | os.PathLike[str]
-_Result = TypeVar("_Result")
 
 # How file systems refuse a kind of sync that they do not have.
 _UNSUPPORTED = {errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS}
@@ -64,7 +63,7 @@ def replacing(
         raise
 
 
-def _with_a_descriptor(act: Callable[[], _Result], patience_s: float) -> _Result:
+def _with_a_descriptor[Result](act: Callable[[], Result], patience_s: float) -> Result:
     """Call a function that opens a file; retry while no descriptor is free."""
     until = time.monotonic() + patience_s
     while True:

@@ -9,9 +9,6 @@ import contextlib
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
-
-_Result = TypeVar("_Result")
 
 
 def refresh(path: str | os.PathLike[str]) -> None:
@@ -22,7 +19,7 @@ def refresh(path: str | os.PathLike[str]) -> None:
             os.scandir(folder).close()
 
 
-def look_twice(act: Callable[[str], _Result], path: str) -> _Result:
+def look_twice[Result](act: Callable[[str], Result], path: str) -> Result:
     """Return ``act(path)``; if the path seems missing, refresh it and try again."""
     try:
         return act(path)

@@ -3,15 +3,12 @@
 import sys
 import time
 from collections.abc import Generator, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 QUIET_SECONDS = 5.0
 _PAUSE_SECONDS = 0.5  # between two messages
 
 
-def counted(items: Sequence[T], text: str) -> Generator[T, None, None]:
+def counted[T](items: Sequence[T], text: str) -> Generator[T, None, None]:
     """Yield the items. Once that has taken some seconds, count them on stderr.
 
     The text has two fields, for the number of the item and for their count.

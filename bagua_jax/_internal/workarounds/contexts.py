@@ -4,14 +4,11 @@ With a ``ContextVar``, a jitted helper would keep the value of its first call.
 """
 
 from contextlib import AbstractContextManager
-from typing import Generic, TypeVar
 
 import jax
 
-T = TypeVar("T")
 
-
-class TraceContext(Generic[T]):
+class TraceContext[T]:
     """Holds any value, such as an array. Each ``with`` traces jitted functions again.
 
     For a hashable value, ``jax.make_user_context`` saves these traces.

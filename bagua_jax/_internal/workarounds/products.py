@@ -2,7 +2,6 @@
 
 import functools
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -12,15 +11,15 @@ from bagua_jax._internal.workarounds.fusion import materialize
 
 __all__ = ["in_full_precision", "low_rank_product", "matmul", "transposed_matmul"]
 
-_Args = ParamSpec("_Args")
-_Result = TypeVar("_Result")
 
 # An H100 computes about 10 multiply-adds in float32 while it moves a byte, and writing
 # and reading the product moves 12 bytes per element. This rank is far below that limit.
 _MAX_SUMMED_RANK = 8
 
 
-def in_full_precision(function: Callable[_Args, _Result]) -> Callable[_Args, _Result]:
+def in_full_precision[**Args, Result](
+    function: Callable[Args, Result],
+) -> Callable[Args, Result]:
     """Return a copy of a function whose products do not round their float32 inputs.
 
     By default a GPU keeps 10 bits of them in a product of matrices, which ``vmap``
@@ -34,7 +33,7 @@ def in_full_precision(function: Callable[_Args, _Result]) -> Callable[_Args, _Re
     """
 
     @functools.wraps(function)
-    def precise(*args: _Args.args, **kwargs: _Args.kwargs) -> _Result:
+    def precise(*args: Args.args, **kwargs: Args.kwargs) -> Result:
         chosen = jax.default_matmul_precision.value
         with jax.default_matmul_precision(chosen or "highest"):
             return function(*args, **kwargs)

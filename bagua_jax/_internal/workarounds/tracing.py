@@ -3,14 +3,13 @@
 import functools
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import jax
 from jax.core import Tracer
 
 __all__ = ["inline", "keeping_lines", "traced_once"]
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 _KEEPS_LINES = jax.make_user_context(False)
 _ARRAY_PLACEHOLDER = object()  # takes the place of an array among the static arguments
 
@@ -20,7 +19,9 @@ def keeping_lines(keeps: bool = True) -> AbstractContextManager:
     return _KEEPS_LINES(keeps)
 
 
-def inline(function: _Function, static_argnums: tuple[int, ...] = ()) -> _Function:
+def inline[Function: Callable[..., Any]](
+    function: Function, static_argnums: tuple[int, ...] = ()
+) -> Function:
     """Apply ``jax.jit(inline=True)``, except inside of :func:`keeping_lines`."""
     jitted = jax.jit(function, static_argnums=static_argnums, inline=True)
 
@@ -28,7 +29,7 @@ def inline(function: _Function, static_argnums: tuple[int, ...] = ()) -> _Functi
     def call(*args):
         return (function if _keeps_lines() else jitted)(*args)
 
-    return cast(_Function, call)
+    return cast(Function, call)
 
 
 def _keeps_lines() -> bool:
@@ -36,7 +37,7 @@ def _keeps_lines() -> bool:
     return _KEEPS_LINES.value
 
 
-def traced_once(function: _Function) -> _Function:
+def traced_once[Function: Callable[..., Any]](function: Function) -> Function:
     """Reuse the equations of a pure function when it is traced again.
 
     A training step calls the same compressor for each bucket and for each phase of an
@@ -74,4 +75,4 @@ def traced_once(function: _Function) -> _Function:
             return inlined(structure, others, arrays)
         return function(*args, **keywords)
 
-    return cast(_Function, call)
+    return cast(Function, call)

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import tyro
 
@@ -27,7 +27,6 @@ from bagua_jax.experiments._jobs import supervise
 from bagua_jax.experiments._store.folders import require_writable
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 
-_T = TypeVar("_T")
 _COORDINATOR_VARIABLE = "JAX_COORDINATOR_ADDRESS"
 _CLI_COMMAND = (sys.executable, "-m", "bagua_jax.experiments")
 
@@ -154,7 +153,7 @@ def main(command: LaunchCommand) -> int:
     return status
 
 
-def _refusing(divide: Callable[[int, int], _T], count: int, each: int) -> _T:
+def _refusing[T](divide: Callable[[int, int], T], count: int, each: int) -> T:
     """Divide this host's devices; turn a refusal into that of the command."""
     try:
         return divide(count, each)

@@ -8,14 +8,11 @@ import dataclasses
 import functools
 import re
 from collections.abc import Callable, Collection
-from typing import ParamSpec, TypeVar
 
 from bagua_jax._internal.system import own_code
 from bagua_jax.experiments._config.experiment import ExperimentConfig
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 _IS_PYTHON = contextvars.ContextVar("is_python", default=False)
 _FURTHER = contextvars.ContextVar[Collection[str]]("further_keywords", default=())
 _SWITCHES = {
@@ -55,9 +52,9 @@ def _keyword(found: re.Match[str]) -> str:
     return name if is_subject and not value else f"{name}={value}"
 
 
-def in_python(
-    function: Callable[_P, _T], further: Collection[str] = ()
-) -> Callable[_P, _T]:
+def in_python[**P, T](
+    function: Callable[P, T], further: Collection[str] = ()
+) -> Callable[P, T]:
     """Decorate a function that users call from Python.
 
     Its errors are translated, and their tracebacks end in the user's code that has
@@ -66,7 +63,7 @@ def in_python(
     """
 
     @functools.wraps(function)
-    def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
         token = _IS_PYTHON.set(True)
         of_further = _FURTHER.set(further)
         try:

@@ -4,11 +4,9 @@ import contextlib
 import copy
 from collections.abc import Collection, Iterator, Sequence
 from types import TracebackType
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from bagua_jax.experiments.config.messages import NEXT_MISTAKE, ConfigError
-
-_Config = TypeVar("_Config")
 
 
 class Several(ConfigError):
@@ -29,7 +27,7 @@ class _Unchecked(ConfigError):
     """A check needs a field that has a mistake, so it has no result."""
 
 
-def with_unknown(config: _Config, fields: Collection[str]) -> _Config:
+def with_unknown[Config](config: Config, fields: Collection[str]) -> Config:
     """Return a config whose faulty fields end each check that reads them.
 
     :class:`Noted` notes nothing for such a check, so a default in the place of a wrong

@@ -6,7 +6,7 @@ with several workers it is a centralized baseline, which has all data and no ser
 """
 
 from collections.abc import Iterable
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 from bagua_jax.experiments._costs import timetable
 from bagua_jax.experiments._costs.finished_run import PHASES, Stored
@@ -18,10 +18,7 @@ class _Labelled(Stored, Protocol):
     def _replace(self, *, summary: dict[str, Any]) -> Self: ...
 
 
-_Run = TypeVar("_Run", bound=_Labelled)
-
-
-def without_links(runs: Iterable[_Run]) -> list[_Run]:
+def without_links[Run: _Labelled](runs: Iterable[Run]) -> list[Run]:
     """Set the links of each centralized baseline among some runs to 0.
 
     It is a label whose runs all have one worker, if another label has several.

@@ -6,7 +6,7 @@ An algorithm with ``Sampling(personal=True)`` leaves all of them with the client
 
 import re
 from collections.abc import Callable, Collection
-from typing import Any, TypeAlias
+from typing import Any
 
 import jax
 import optax
@@ -26,7 +26,7 @@ from bagua_jax.experiments._setup import round_length
 from bagua_jax.experiments._setup.lookup import entry
 from bagua_jax.experiments.tasks import Task
 
-Tree: TypeAlias = Any
+type Tree = Any
 _MAX_LISTED = 12
 
 

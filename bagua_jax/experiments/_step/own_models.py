@@ -8,7 +8,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -23,7 +23,7 @@ from bagua_jax.experiments.tasks._supervised import Evaluation
 from bagua_jax.training._per_worker import convolutions
 from bagua_jax.training._rows.samples import dependence
 
-Model: TypeAlias = Any  # (params, model state); a part has None for the other leaves
+type Model = Any  # (params, model state); a part has None for the other leaves
 
 NOBODY = -1
 """The worker of a client without training rows. It has the model of the start."""

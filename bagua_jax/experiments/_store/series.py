@@ -6,14 +6,13 @@ however many tables and figures show it.
 
 import itertools
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
 from bagua_jax.experiments._digests import caches
 
 Records = Sequence[dict[str, Any]]
-_T = TypeVar("_T")
 
 
 def names(records: Records) -> list[str]:
@@ -49,7 +48,7 @@ def curve(records: Records, name: str) -> tuple[np.ndarray, np.ndarray]:
     return _once(records, f"curve of {name}", make)
 
 
-def _once(records: Records, what: str, make: Callable[[], _T]) -> _T:
+def _once[T](records: Records, what: str, make: Callable[[], T]) -> T:
     if not caches.is_in_a_command():
         return make()
     key = id(records), len(records), what

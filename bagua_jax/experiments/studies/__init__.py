@@ -14,7 +14,7 @@ import sys
 import weakref
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from unittest import mock
 
 import numpy as np
@@ -71,10 +71,8 @@ FINDINGS = (
 )
 """Studies that have their own pages."""
 
-T = TypeVar("T")
 
-
-def choose(full: T, fast: T) -> T:
+def choose[T](full: T, fast: T) -> T:
     """Return the first argument, or the second in fast mode."""
     return fast if FAST else full
 

@@ -5,7 +5,7 @@ import operator
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import jax
 import numpy as np
@@ -48,14 +48,13 @@ from bagua_jax.training._per_worker import meshes
 from bagua_jax.training._per_worker.donation import require_unused
 from bagua_jax.training.workers import Workers
 
-_Method = TypeVar("_Method", bound=Callable[..., Any])
 _FREQUENT = 8  # number of edits after consecutive steps that causes a warning
 
 listener: ContextVar[Callable[..., None] | None] = ContextVar("listener", default=None)
 """``compare`` sets it, and gets ``(step, state, inputs, named)`` before a step runs."""
 
 
-def _with_transfers(method: _Method) -> _Method:
+def _with_transfers[Method: Callable[..., Any]](method: Method) -> Method:
     """Let a method move its counters and flags under ``jax_transfer_guard``."""
 
     @functools.wraps(method)
@@ -63,7 +62,7 @@ def _with_transfers(method: _Method) -> _Method:
         with jax.transfer_guard("allow"):
             return method(*args, **kwargs)
 
-    return cast(_Method, allowed)
+    return cast(Method, allowed)
 
 
 class LocalStep:

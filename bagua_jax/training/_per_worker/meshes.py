@@ -12,7 +12,6 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal.mesh_axes import auto_mesh, is_explicit, layouts
 from bagua_jax._internal.mesh_axes import tracing_on as tracing_on
-from bagua_jax._internal.mesh_axes.layouts import AnyMesh
 from bagua_jax._internal.replication import AxisName, axis_names
 
 
@@ -129,7 +128,9 @@ def mesh_axes(
     return (*shape, *shards.values()), (*names, *shards)
 
 
-def join_axes(mesh: AnyMesh, names: tuple[str, ...], joined: str) -> AnyMesh:
+def join_axes[AnyMesh: Mesh | AbstractMesh](
+    mesh: AnyMesh, names: tuple[str, ...], joined: str
+) -> AnyMesh:
     """Join adjacent axes of a mesh into one; the order of the devices stays."""
     axes = tuple(mesh.axis_names)
     at = axes.index(names[0])
@@ -143,7 +144,9 @@ def join_axes(mesh: AnyMesh, names: tuple[str, ...], joined: str) -> AnyMesh:
     return _reshaped(mesh, span, {joined: math.prod(mesh.axis_sizes[span])})
 
 
-def split_axis(mesh: AnyMesh, names: tuple[str, ...], nodes: int) -> AnyMesh:
+def split_axis[AnyMesh: Mesh | AbstractMesh](
+    mesh: AnyMesh, names: tuple[str, ...], nodes: int
+) -> AnyMesh:
     """Split one axis of a mesh into "node" and "local"; the order of devices stays."""
     axes = tuple(mesh.axis_names)
     at, size = axes.index(names[0]), mesh.shape[names[0]]

@@ -83,7 +83,8 @@ def in_layout_of(
     return dict(arrays) | {
         path: np.repeat(x, len(like[path]))
         for path, x in arrays.items()
-        if path.startswith(".opt_state") and not x.ndim and np.ndim(like.get(path)) == 1
+        if path.startswith(".opt_state") and path in like
+        if not x.ndim and np.ndim(like[path]) == 1
     }
 
 

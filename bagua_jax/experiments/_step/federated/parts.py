@@ -1,14 +1,14 @@
 """Parts of a tree: trees of its structure, with ``None`` for the other leaves."""
 
-from typing import Any, TypeAlias
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-Tree: TypeAlias = Any
-Part: TypeAlias = Any
-Mask: TypeAlias = Any  # a bool for each leaf
+type Tree = Any
+type Part = Any
+type Mask = Any  # a bool for each leaf
 
 
 def pick(mask: Mask, tree: Tree) -> Part:

@@ -492,6 +492,7 @@ def _fedavg(
     local_steps: int,
     compressor: Compressor | None = None,
     outer_learning_rate: float = 1.0,
+    aggregator: Any = None,
 ) -> _Model:
     return _fedavgm(
         setting,
@@ -499,6 +500,7 @@ def _fedavg(
         compressor=compressor,
         outer_learning_rate=outer_learning_rate,
         outer_momentum=0.0,
+        aggregator=aggregator,
     )
 
 
@@ -509,8 +511,9 @@ def _fedavgm(
     compressor: Compressor | None = None,
     outer_learning_rate: float = 1.0,
     outer_momentum: float = 0.9,
+    aggregator: Any = None,
 ) -> _Model:
-    _require(compressor is None)
+    _require(compressor is None and aggregator is None)
     return _slowmo(  # at a constant rate, its slow momentum is a heavy ball
         setting,
         local_steps=local_steps,

@@ -101,7 +101,7 @@ def test_the_report_shows_every_row_and_its_error(tmp_path):
     bad = check(make_row(Rule("sides"), 0.5, [0.9, 0.95]))
     text = report([good, bad], 1)
     assert "1 of 2 rows agree" in text
-    assert "| a row | x | 1 | 1.01 ± 1.0e-01 | +1.0e-02 of 4.0e-01 |" in text
+    assert "| a row | x | 1 | 1.01 ± 0.10 | +1.0e-02 of 4.0e-01 |" in text
     assert "**no**" in text
 
 

@@ -306,7 +306,7 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
             invariant=_MEAN_KEPT,
         ),
     ),
-    "local_only": (Example({}, invariant=_MEAN_KEPT),),
+    "local_only": (Example({}, peers="PFLlib", invariant=_MEAN_KEPT),),
     "hierarchical_averaging": (
         Example(
             {"periods": {4: 4, 16: None}},

@@ -176,8 +176,13 @@ def test_each_rate_of_a_sweep_has_its_own_uplink(own):
 
     task = mean_of(lambda seed: np.ones(4))
     grid = {"optimizer.learning_rate": [0.25, 0.5]}
-    runs = experiments.run(SMALL, task=task, algorithms=[skipping], sweep=grid)
-    assert [run.summary["uplink_bytes_per_worker"] for run in runs] == [1, 2]
+    runs = experiments.run(
+        SMALL, task=task, algorithms=[skipping], sweep=grid, steps=16
+    )
+    draws = np.array([jax.random.uniform(jax.random.key(t)) for t in range(16)])
+    drawn = [4 * (draws < p).mean() for p in (0.25, 0.5)]
+    assert 0 < drawn[0] < drawn[1]
+    assert [run.summary["uplink_bytes_per_worker"] for run in runs] == drawn
 
 
 @pytest.mark.parametrize("show", [jax.debug.callback, jax.debug.print, None])

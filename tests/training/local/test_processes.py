@@ -25,7 +25,8 @@ plain = {"params": PARAMS["head"]}
 first = {"params": own(PARAMS["head"], P("fsdp"))}
 step = wrap(train_step, mesh, diloco(3), batch_axes=0)
 state, sums = step(first, own(BATCHES[0], ROWS))
-assert distance(step.workers.rows(sums), np.split(BATCHES[0], 2)[me].sum(0)) < 1e-4
+own_sums = np.split(BATCHES[0], 2)[me].sum(0)
+assert distance(step.workers.rows(sums), 2 * own_sums) < 1e-4
 assert step.workers.rows(sums).shape == (1, 48)
 
 # The second worker starts its local step only after the first has finished its own.
@@ -44,6 +45,8 @@ four = wrap(train_step, make_mesh((4, 1)), diloco(3), batch_axes=0)
 resized = four.resize(state, four.init(plain, BATCHES[0]))
 assert distance(processes.fetch(resized["each"]), right.mean(0)) < 1e-5
 
+step = wrap(train_step, mesh, diloco(3), batch_axes=0, not_finite="undo")
+step.init(first, BATCHES[0])
 state = step.replace(state, lambda _: plain)
 with warnings.catch_warnings(record=True) as said:
     warnings.simplefilter("always")

@@ -69,7 +69,7 @@ def having(kind: type, quality: Literal["tuned", "per_entry"]) -> tuple[str, ...
     Example:
         >>> from bagua_jax.experiments._config import Conditions
         >>> having(Conditions, "per_entry")[:2]
-        ('workers', 'batch_size')
+        ('workers', 'personal')
     """
     return tuple(f.name for f in dataclasses.fields(kind) if f.metadata.get(quality))
 

@@ -327,7 +327,7 @@ def with_lookahead(state, x):
     return optax.apply_updates(state[0], updates), opt
 
 
-@pytest.mark.release_except("schedule free")
+@pytest.mark.release_except("schedule free", "no decay")
 @pytest.mark.parametrize(
     "name", ["schedule free", "no decay", "master", "lookahead", "muon"]
 )

@@ -70,7 +70,9 @@ def find(
 
     def decays(k: int) -> bool:
         # The loss may read a statistic of gradients, which then reaches itself again.
-        is_of_gradients = k in weights and k not in used.trained
+        # Unlike a schedule-free optimizer's model, it is made of no trained array.
+        is_trained = not used.trained.isdisjoint({k, *members(new[k].direct)})
+        is_of_gradients = k in weights and not is_trained
         mixed = 0 if is_of_gradients else new[k].mixed
         return bool((new[k].scaled & ~mixed) >> k & 1)
 

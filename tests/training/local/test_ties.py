@@ -82,7 +82,6 @@ def test_master_weights_are_exchanged_without_rounding(tx, dtype):
     )
 
 
-@pytest.mark.release_except("params")
 @pytest.mark.parametrize("selected", ["params", "master"])
 def test_a_cast_copy_follows_the_exchange_whichever_is_selected(selected):
     def train_step(state, x):

@@ -213,7 +213,6 @@ class Plan:
         # JAX pairs donated arrays with outputs of their shape in order. Other pairs
         # would need copies.
         reads, _ = graph.needed(list(new.values()), lambda x: _is_cut(x, _OTHER[place]))
-        reads = [*reads, *new] if is_guarded else reads  # a skipped exchange keeps them
         usable = {*reads, *self._step.state} - self._kept if donates else set()
         donated = [x for x in new if x in usable]
         targets = [*donated, *(x for x in new if x not in usable)]

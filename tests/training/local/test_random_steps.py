@@ -194,6 +194,12 @@ def random_program(rng, layers, depth):
     return rng.choice(NESTINGS), *rng.sample(parts, 2)
 
 
+def parts_of(program):
+    if not isinstance(program, tuple):
+        return {program}
+    return set().union(*map(parts_of, program))
+
+
 def build(program, at):
     if not isinstance(program, tuple):
         return lambda p, h, key: program(at, p, h, key)
@@ -256,12 +262,16 @@ def test_a_random_step_in_a_random_layout_equals_the_loop(seed):
     plain = jax.jit(lambda i, *args: train_step(program, Place(index=i), *args))
     own_step = functools.partial(train_step, program, at)
 
+    # These count a worker's rows, or tell them apart. The others only take means.
+    is_of_worker = parts_of(program) & {chosen_by_the_rows, while_loop, positions}
+    written_for = "worker" if is_of_worker else None
+
     def check(is_simulated):
         state = put(first, mesh, P())
         state["params"] = jax.tree.map(lambda x, s: put(x, mesh, s), PARAMS, specs)
         placed = [put(x, mesh, P(at.rows, at.features)) for x in batches]
         with jax.set_mesh(mesh) if mesh.explicit_axes else contextlib.nullcontext():
-            step = wrap(own_step, n if is_simulated else mesh)
+            step = wrap(own_step, n if is_simulated else mesh, written_for=written_for)
             for batch in placed:
                 state, _ = step(state, batch)
             assert is_simulated or bytes_between(step, state, batch)[0] == 0

@@ -38,7 +38,10 @@ def test_a_run_continues_to_its_numbers(release, place, tmp_path, monkeypatch, d
     assert now.keys() == then.keys()
     for run, expected in then.items():
         assert f"continues after step {places.STOP}" in (run / "log.txt").read_text()
-        if is_launched and "one_bit_adam" in run.name:  # its processes correct it
+        # Other processes correct it, and so does the revision of the variance.
+        (finished,) = experiments.load(run)
+        is_revised = finished.settings.get("algorithm.revise_variance", True)
+        if "one_bit_adam" in run.name and (is_launched or is_revised):
             first = places.STOP + 1  # the loss of the restored model
             expected = {key: x for key, x in expected.items() if key[0] <= first}
         found = {key: now[run].get(key) for key in expected}

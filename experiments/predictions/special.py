@@ -178,7 +178,8 @@ def frozen_one_bit_adam_is_heavy_ball():
     """Once its second moment v is frozen, 1-bit Adam follows the heavy-ball method.
 
     The characteristic polynomial is z^2 - (1 + b1 - (1 - b1) gamma h/sqrt(v)) z + b1,
-    for momentum b1, learning rate gamma and curvature h.
+    for momentum b1, learning rate gamma and curvature h. At step t, the correction of
+    the momentum's bias divides gamma by 1 - b1^t.
     """
     gamma, h, times = 0.1, 0.5, [2, 5, 20, 60]
 
@@ -186,10 +187,11 @@ def frozen_one_bit_adam_is_heavy_ball():
         # The first step is Adam's: m = (1 - b1) g, v = g^2, x moves by gamma sign(g).
         g = h * 2.0
         x, m = 2.0 - gamma, 0.1 * g
-        model = modes.frozen_adam(2, h, gamma, second_moment=g**2, b1=0.9)
         path = [2.0, x]
         state = np.array([x, m])
-        for _ in range(times[-1]):
+        for t in range(2, times[-1] + 1):
+            rate = gamma / (1 - 0.9**t)
+            model = modes.frozen_adam(2, h, rate, second_moment=g**2, b1=0.9)
             state = model.transition[0] @ state
             path.append(float(state[0]))
         return [path[t] for t in times]

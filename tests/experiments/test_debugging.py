@@ -392,7 +392,7 @@ def test_python_is_told_keywords(capsys):
 @pytest.mark.parametrize(
     "way", [data_parallel, exchange, local_training, *RUNS, simulate]
 )
-@pytest.mark.release_except("plain_run", "simulate")
+@pytest.mark.release_except("plain_run", "simulate", "local_training")
 def test_debug_nans_names_the_line_of_a_method(way):
     with jax.debug_nans(True):
         error = error_of(way, change=makes_nan)

@@ -224,6 +224,8 @@ class LocalStep:
         program, layout, (arrays, given) = self._prepare(flat, inputs, named)
         variant = self._variants.last
         runner = variant.runners.get(layout)
+        if jax.debug_nans.value and not layout.is_apart:
+            runner = None  # one program, in which a NaN of the algorithm is found too
         mesh = self.workers.mesh
         others = []
         if self._calls == 0:

@@ -421,15 +421,17 @@ def test_async_model_average_workers_resume_from_the_mean_of_their_models(interr
 
 
 @pytest.mark.release
-def test_a_folder_that_is_locked_or_belongs_to_another_run_is_refused(run_async, lab):
+def test_a_locked_folder_is_refused_and_another_setting_gets_its_own(run_async, lab):
     algorithm = {"name": "async_model_average", "local_steps": 1, "label": "mean"}
     folder = lab.root / "runs" / "small" / "async-mean-s0"
     with folders.locked(folder):
         status, _, err, _ = run_async(algorithms=[algorithm])
     assert status == 1 and "another process is working" in " ".join(err.split())
     assert run_async(algorithms=[algorithm], steps=5)[0] == 0
-    status, _, err, _ = run_async(algorithms=[algorithm], steps=6)
-    assert status == 1 and "config.yaml belongs to another run" in " ".join(err.split())
+    first = (folder / "config.yaml").read_text()
+    assert run_async(algorithms=[algorithm], steps=6)[0] == 0
+    assert (folder / "config.yaml").read_text() == first
+    assert len([*folder.parent.glob("async-mean*/config.yaml")]) == 2
     assert run_async("--overwrite", algorithms=[algorithm], steps=6)[0] == 0
 
 

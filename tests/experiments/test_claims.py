@@ -313,6 +313,7 @@ def test_all_published_configs_are_found():
 
 
 @pytest.mark.release_except("published/local_sgd_bias", "published/powersgd_rank")
+@pytest.mark.filterwarnings("ignore:quantized_gossip")  # choco_compression lets it fail
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_published_configs_have_a_header_and_claims(name):
     path = config.shipped()[name]

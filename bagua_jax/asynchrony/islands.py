@@ -366,9 +366,7 @@ class Island:
             compressor=compressor,
             is_default_exchange=not (exchange or aggregator or arithmetic),
             states_statistics=statistics is not None,
-            possible_variance=(
-                None if statistics or arithmetic else model.possible_variance(params)
-            ),
+            possible_variance=None if statistics else model.possible_variance(params),
         )
 
         self.steps = self.lost = self.refused = self._first_step = 0

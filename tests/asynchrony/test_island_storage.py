@@ -369,6 +369,7 @@ class Flaky(Folder):
 def test_a_flaky_store_gets_each_array_of_a_state_once(tmp_path, loses_replies):
     model = [np.full(300, k, np.float32) for k in range(2)]
     options = {"local_steps": 1, "lease_s": 300.0, "arithmetic": Plain}
+    options["statistics"] = lambda params: ()  # the ones are no running variance
     with Island(store := Flaky(tmp_path, loses_replies), model, **options):
         stored = [f"0/arrays/{x}" for x in store.names("0/arrays")]
         assert sorted(store.moved) == stored and len(stored) == 4  # with momentum

@@ -479,7 +479,7 @@ def _of_algorithm(
             wrapper += f", with Workers.on(mesh, {outer!r}) and axis_name={outer!r}"
         wrapper += ". "
     return (
-        "An algorithm compresses whole gradients, so each device holds and sends all "
+        "An algorithm works on whole gradients, so each device holds and sends all "
         f"of them. {wrapper}{codec}"
     )
 

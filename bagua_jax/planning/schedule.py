@@ -6,6 +6,8 @@ import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from bagua_jax._internal.text.escapes import unquote
+
 __all__ = ["Computation", "Instruction", "Schedule", "read_schedule"]
 
 
@@ -213,7 +215,7 @@ def _parse_proto(text: str) -> tuple[list[dict[str, Any]], dict[int, str], str, 
                 elif key == "backend_config":
                     instructions[-1]["backend"] = value
             elif where == _METADATA and key == "op_name":
-                instructions[-1]["path"] = value[1:-1]
+                instructions[-1]["path"] = unquote(value)
             elif where == _COMPUTATION and key == "name":
                 name = value[1:-1]
             elif where == _COMPUTATION and key == "id":

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+from bagua_jax._internal.text.escapes import unquote
+
 _PACKAGE = Path(__file__).parents[1]
 _INSTALLED = ("site-packages", "dist-packages")
 _GENERIC = re.compile(
@@ -79,21 +81,11 @@ def stacks(text: str) -> Callable[[int], list[Frame]]:
         found = []
         while number in frames:
             place = places[field(frames[number], "file_location_id")]
-            file = _unquote(files[field(place, "file_name_id")])
-            function = _unquote(functions[field(place, "function_name_id")])
+            file = unquote(files[field(place, "file_name_id")])
+            function = unquote(functions[field(place, "function_name_id")])
             found.append(Frame(file, field(place, "line"), function))
             parent = field(frames[number], "parent_frame_id") - offset
             number = parent if parent < number else 0
         return found
 
     return stack
-
-
-def _unquote(text: str) -> str:
-    r"""Undo the escapes of C, in which XLA prints the UTF-8 bytes of a name.
-
-    >>> _unquote(r'"caf\303\251.py"')
-    'café.py'
-    """
-    escaped = text.strip()[1:-1].encode()
-    return escaped.decode("unicode_escape").encode("latin-1").decode(errors="replace")

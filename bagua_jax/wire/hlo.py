@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any, NamedTuple
 
+from bagua_jax._internal.text.escapes import unquote
 from bagua_jax.wire.base import (
     PAIRWISE,
     RING,
@@ -281,8 +282,8 @@ class _Instruction(NamedTuple):
 
     @property
     def path(self) -> str:
-        name = re.search(r'op_name="((?:[^"\\]|\\.)*)"', self.tail)
-        return name[1] if name else ""
+        name = re.search(r'op_name=("(?:[^"\\]|\\.)*")', self.tail)
+        return unquote(name[1]) if name else ""
 
     @property
     def origin(self) -> Origin:

@@ -154,6 +154,13 @@ def test_read_schedule_ignores_the_statistics_in_an_xla_dump():
     assert planning.read_schedule(changed) == planning.read_schedule(text)
 
 
+def test_read_schedule_undoes_the_escapes_of_a_path():
+    text = dump("layers").replace('op_name: "', r'op_name: "\303\251[\'w\']/')
+    entry, *_ = planning.read_schedule(text).computations
+    paths = [x.path for x in entry.instructions if x.path]
+    assert paths and all(x.startswith("é['w']/") for x in paths)
+
+
 def test_loops_and_branches_count_as_often_as_they_run():
     whole = compiled("nested").schedule
     entry, *_ = whole.computations

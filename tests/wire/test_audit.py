@@ -129,6 +129,18 @@ def test_unknown_weights_of_branches_and_loops_are_assumed_aloud():
     ]
 
 
+@pytest.mark.parametrize("name", ["params['w']", 'größe "a"'])
+def test_a_path_is_shown_and_accepted_as_the_user_wrote_it(name):
+    def step(x, trips):
+        with jax.named_scope(name):
+            return jax.lax.fori_loop(0, trips, lambda _, x: x / x.sum(), x)
+
+    new = jax.jit(step).lower(ROWS, 5).compile()
+    path = f"jit(step)/{name}/while"
+    assert f"the loop {path} runs once" in str(bagua_jax.audit(new, new))
+    assert bagua_jax.wire.count(new, trip_counts={path: 5}).bytes_per_worker == 5 * 6
+
+
 def test_a_step_may_close_over_a_ref():
     mesh = jax.make_mesh((4,), ("data",), (AxisType.Auto,))
     x = jax.device_put(jnp.ones((8, 100)), NamedSharding(mesh, P("data")))

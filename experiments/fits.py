@@ -16,6 +16,7 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from bagua_jax import compressors
 from bagua_jax._internal.extra_args import accepting, extra_args
@@ -162,6 +163,8 @@ def outcome(
         warnings.filterwarnings("ignore", ".* sends more than the exact mean")
         try:
             tx = user.make(compressor)
+            if REGISTRY[user.algorithm].placement == "gradient":
+                tx = optax.chain(tx, optax.sgd(0.1))  # ef21_sgdm looks at its optimizer
             vectors = jax.ShapeDtypeStruct((_WORKERS, d * _WORKERS), jnp.float32)
             jax.eval_shape(jax.vmap(step, axis_name="workers"), vectors)
         except ValueError:

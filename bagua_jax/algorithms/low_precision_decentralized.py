@@ -76,7 +76,8 @@ def low_precision_decentralized(
 
     Raises:
         ValueError: if ``init`` runs where the axis is not mapped, and the topology is a
-            name whose number of neighbours depends on n.
+            name whose number of neighbours depends on n; if a state was made for
+            another number of neighbours.
 
     Communication:
         Every H steps, for each bucket one collective-permute of the payload to each
@@ -151,14 +152,15 @@ def low_precision_decentralized(
             )
 
         due = state.count % local_steps == 0
-        trees = x, *state.replicas
-        x, *replicas = branches.update_every(due, local_steps, exchange, trees)
+        used, spare = _split_replicas(state.replicas, graph(), caller)
+        x, *used = branches.update_every(due, local_steps, exchange, (x, *used))
         count = branches.increment(state.count)
-        return x, state._replace(count=count, replicas=tuple(replicas))
+        return x, state._replace(count=count, replicas=(*used, *spare))
 
     def recover(state, restart):
-        replicas = restart.of_shard().with_replicas(graph(), state.replicas)
-        return state._replace(replicas=replicas)
+        used, spare = _split_replicas(state.replicas, graph(), caller)
+        used = restart.of_shard().with_replicas(graph(), used)
+        return state._replace(replicas=(*used, *spare))
 
     return weights.transform(
         caller,
@@ -171,6 +173,19 @@ def low_precision_decentralized(
     )
 
 
+def _split_replicas(replicas: tuple, graph: Topology, caller: str) -> tuple:
+    """Return the replicas in use, and those that a single worker has no use for."""
+    needed = 1 + len(graph.steps[0].sends)
+    if len(replicas) < needed or (len(replicas) > needed and graph.n > 1):
+        raise ValueError(
+            f"{caller}: on {graph.n} workers, the topology {graph.name!r} needs a "
+            f"state with {needed} replicas; got {len(replicas)}. The state was made "
+            "for other workers or another topology. Give all workers the same model, "
+            "and call `init` again."
+        )
+    return replicas[:needed], replicas[needed:]
+
+
 def _num_neighbours(topology: str | Topology, axis_name: AxisName, caller: str) -> int:
     if isinstance(topology, Topology):
         return len(topology.steps[0].sends)
@@ -178,7 +193,7 @@ def _num_neighbours(topology: str | Topology, axis_name: AxisName, caller: str) 
         n = primitives.num_peers(axis_name, caller)
     except NameError:
         if topology == "ring":
-            return 2  # a ring has two sends for every n
+            return 2  # for every n above 1
         raise ValueError(
             f"{caller}: outside the axis {axis_name!r} `init` cannot know how many "
             f"neighbours {topology!r} has. Pass the topology itself, such as "

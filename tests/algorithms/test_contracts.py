@@ -26,6 +26,7 @@ from table import (
 
 from bagua_jax import Workers, testing
 from bagua_jax import algorithms as alg
+from bagua_jax._internal.extra_args import extra_args
 
 AXIS = "workers"
 every_row = pytest.mark.parametrize("row", ROWS, ids=ids(ROWS))
@@ -134,6 +135,25 @@ def test_jax_infers_replicated_parameters_in_a_hierarchy(row):
     before = jax.eval_shape(loop.init)
     after = jax.eval_shape(loop.step, before, targets(8))
     chex.assert_trees_all_equal_shapes_and_dtypes(before, after)
+
+
+# Groups of two need two workers.
+ALONE = [row for row in ONE_EACH if row.algorithm != "hierarchical_averaging"]
+
+
+@pytest.mark.release_except("low_precision_decentralized*")
+@pytest.mark.parametrize("row", ALONE, ids=ids(ALONE))
+def test_a_state_from_outside_the_axis_serves_a_single_worker(row):
+    """A script calls ``init`` outside of its step, and is first tried on one device."""
+    tx = row.chain(AXIS)
+    models = jnp.ones((1, 8, 5))
+    state = tx.init(models[0])
+
+    def step(x):
+        return tx.update(x, state, x, **extra_args(lambda y: y))[1]
+
+    after = jax.eval_shape(jax.vmap(step, axis_name=AXIS), models)
+    chex.assert_trees_all_equal_structs(state, after)
 
 
 def test_bytegrad_under_pmap_matches_simulated_workers():

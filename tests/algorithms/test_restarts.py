@@ -155,18 +155,23 @@ STAMPED = {
 }
 
 
-def broken(name: str, state, shape: tuple[int, ...]) -> float:
+def broken(name: str, state, model, shape: tuple[int, ...]) -> float:
     """Return how far a state [workers, ...] is from its algorithm's invariant."""
     ring = topologies.ring(shape[0])
     # Outside its shard a device of a node has zeros.
     nodes = lambda x: np.float64(x).reshape(shape[0], -1, x.shape[-1]).sum(1)  # noqa: E731
     if "ef21" in name or name == "diana":
-        error = nodes(state.tracker).mean(0) - state.mean_tracker[0]
+        # A device reads only its shard of a tracker; the rest may have any values.
+        devices = len(state.tracker) // shape[0]
+        parts = np.float64(state.tracker).reshape(shape[0], devices, devices, -1)
+        error = np.einsum("nddx->ndx", parts).mean(0).ravel() - state.mean_tracker[0]
     elif name == "choco_sgd":
         error = ring.mixing_matrix() @ nodes(state.public) - nodes(state.aggregate)
     elif name == "delayed_choco":
         public, parts = nodes(state.public), (state.disagreement, *state.in_flight)
         error = ring.mixing_matrix() @ public - public - sum(map(nodes, parts))
+    elif name == "low_precision_decentralized" and shape == (1,):  # no neighbours
+        error = state.replicas[0] - model
     elif name == "low_precision_decentralized":
         own, *theirs = map(nodes, state.replicas)
         pairs = zip(theirs, ring.steps[0].sends, strict=True)
@@ -204,9 +209,18 @@ def test_one_step_restores_the_invariant_on_any_number_of_workers(name, shapes):
         return jax.tree.map(lambda x: x.reshape(-1, *x.shape[len(shape) :]), state)
 
     old = train((jnp.ones(40), tx.init(jnp.ones(40))), shapes[0], 6)
-    _, opt = train(jax.tree.map(lambda x: x[-1], old), shapes[1], 1)
+    model, opt = train(jax.tree.map(lambda x: x[-1], old), shapes[1], 1)
     state = next(x for x in (opt, *opt) if hasattr(x, "stamp"))
-    assert broken(name, state, shapes[1]) < 1e-5
+    assert broken(name, state, model, shapes[1]) < 1e-5
+
+
+def test_replicas_for_another_number_of_neighbours_are_refused():
+    tx = algorithms.low_precision_decentralized(axis_name="data", topology="hypercube")
+    init = jax.vmap(tx.init, axis_name="data")
+    state = jax.tree.map(lambda x: x[0], init(jnp.ones((4, 9))))
+    update = jax.vmap(lambda x: tx.update(x, state, x), axis_name="data")
+    with pytest.raises(ValueError, match="with 4 replicas; got 3.*call `init` again"):
+        jax.eval_shape(update, jnp.ones((8, 9)))
 
 
 def test_powersgd_recovers_once_even_if_that_step_is_not_finite():

@@ -25,6 +25,8 @@ def test_the_docstring_lists_the_algorithms_that_work_per_leaf():
 def test_flattening_does_not_change_training(row):
     """Algorithms that work per element or per bucket are not changed by flattening."""
     workers = Workers.simulate(4)
+    if row.algorithm == "bytegrad":  # its blocks end where an array ends
+        row = row._replace(options={**row.options, "block": None})
     size = row.options.get("bucket_bytes", buckets.DEFAULT_BUCKET_BYTES)
     flat = bagua_jax.flattened(row.chain(AXIS), AXIS, bucket_bytes=size)
     found, _ = table.run(workers, row, STEPS, tx=flat)

@@ -12,6 +12,9 @@ CASES = (
     Contract(
         {
             "learning_rate": 0.05,
+            # The default. If it is named, a smaller rate is tried too. One entry needs
+            # that: it starts at its optimum, so it wakes late, with a tiny variance.
+            "compressor": compressors.sign("l2"),
             "var_freeze_step": 20,
             "local_step_scaler": 10,
             "local_step_clipper": 4,

@@ -16,7 +16,6 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import optax
 
 from bagua_jax import compressors
 from bagua_jax._internal.extra_args import accepting, extra_args
@@ -63,6 +62,7 @@ _FEEDBACK_VARIANTS = {  # tested separately, since error feedback changes what f
     "diloco": ({"plan": "scatter_reduce", "error_feedback": "both"},),
     "streaming_diloco": ({"plan": "scatter_reduce", "error_feedback": "both"},),
 }
+_OUTSIDE_A_CHAIN = {"ef21_sgdm": {"momentum": 0.9}}  # it refuses its default there
 
 
 def _algorithms_with_compressor() -> tuple[User, ...]:
@@ -75,7 +75,7 @@ def _algorithms_with_compressor() -> tuple[User, ...]:
             key: value
             for key, value in row.options.items()
             if key not in ("compressor", "plan", "error_feedback")
-        }
+        } | _OUTSIDE_A_CHAIN.get(name, {})
         for variant in _FEEDBACK_VARIANTS.get(name, ({},)):
             feedback = variant.get("error_feedback")
             label = f"{name}(error_feedback={feedback})" if feedback else name
@@ -163,8 +163,6 @@ def outcome(
         warnings.filterwarnings("ignore", ".* sends more than the exact mean")
         try:
             tx = user.make(compressor)
-            if REGISTRY[user.algorithm].placement == "gradient":
-                tx = optax.chain(tx, optax.sgd(0.1))  # ef21_sgdm looks at its optimizer
             vectors = jax.ShapeDtypeStruct((_WORKERS, d * _WORKERS), jnp.float32)
             jax.eval_shape(jax.vmap(step, axis_name="workers"), vectors)
         except ValueError:

@@ -154,8 +154,7 @@ the optimizer included:
 - **Compile time** for 300 leaves, relative to `optax.adam` after `lax.pmean`; **flat** is the
   same with `bagua_jax.flattened`.
 
-Memory and compile time are those of XLA for CPUs (Intel Xeon at 2 GHz, 2 busy cores, jax 0.12.1).
-Rows that name `blockwise` have the compile times of `keep_zero=False`.
+Memory and compile time are those of XLA for CPUs (AMD EPYC, 2 busy cores, jax 0.12.2).
 
 | algorithm | MB sent | share | messages | growth | memory | compile time | flat |
 |---|---:|---:|---:|---:|---:|---:|---:|

@@ -87,6 +87,7 @@ def by_local_training(name, algorithm):
 
 @pytest.mark.release_except(
     "mechanize-data_parallel-local_sgd",
+    "sam-loop-decentralized",
     "skip_large-declared_loop-local_sgd",
 )
 @pytest.mark.parametrize(

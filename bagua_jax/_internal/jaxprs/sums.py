@@ -16,7 +16,7 @@ from jax.dtypes import float0
 from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.jaxprs.running import evaluate
 
-_SAME = kinds.IDENTITIES | {"reduce_precision"}
+_SAME = kinds.IDENTITIES | kinds.RETYPINGS | {"reduce_precision"}
 # Every gradient of a model passes one of these, and the update of an optimizer none.
 _CONTRACTING = ("dot_general", "ragged_dot", "conv_", "reduce_", "gather", "scatter")
 _MOST_TERMS = 32

@@ -244,6 +244,7 @@ SHARES = {
 NO_SHARES = {
     "own rows": lambda e, m: e.sum() / 5,
     "four steps": lambda e, m: e.mean() / 4,
+    "scaled mean": lambda e, m: e.mean() / 20,
     "corrected": lambda e, m: 4 * e.sum() / 20,
     "summed": lambda e, m: psum(e.sum() / 20),
     "mean count": lambda e, m: (e * m).sum() / jax.lax.pmean(m.sum(), "data"),

@@ -107,7 +107,8 @@ class _Reader:
             own = {length / scale for length in self._products(x)}
             is_own = any(math.isclose(divisor, y, rel_tol=1e-4) for y in own)
             of_all = [math.isclose(divisor, self._n * y, rel_tol=1e-4) for y in own]
-            workers -= any(of_all) and not is_own
+            only_scales_a_mean = not is_size and x.growth <= 0
+            workers -= any(of_all) and not is_own and not only_scales_a_mean
             if growth > 0 and not is_size and self._may_be_size(divisor):
                 growth -= 1
         has_factor_n = any(math.isclose(d * self._n, 1) for d, _ in x.divisors)

@@ -31,6 +31,9 @@ IDENTITIES = PLACEMENTS | ALIASES | _names("optimization_barrier stage stop_grad
 BARRIER = "sharding_barrier"
 """Our own identity, of ``workarounds.propagation``."""
 
+EXPECTATION = "expect_shardings"
+"""Our own check of ``exchange=``. It returns a flag, and then its arrays unchanged."""
+
 RETYPINGS = _names("pvary")
 """They keep every bit, and let the type vary between workers."""
 

@@ -20,6 +20,7 @@ from jax.interpreters import ad, batching, mlir
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import warning
+from bagua_jax._internal.jaxprs import kinds
 from bagua_jax._internal.mesh_axes import Layout, to_spec
 from bagua_jax.training._exchange.grid import Grid, Rows
 
@@ -28,7 +29,7 @@ _Judge = Callable[[int, Layout], str | None]
 _REPEATED = 0.15  # of the parameters' bytes; the devices of a worker may repeat as many
 _IF_SHARDED = " If these parameters are sharded too, pass shardings= or use sharded()."
 
-_expect_p = Primitive("expect_shardings")
+_expect_p = Primitive(kinds.EXPECTATION)
 _expect_p.multiple_results = True
 _expect_p.def_impl(lambda *xs, check: xs)
 _expect_p.def_abstract_eval(lambda *xs, check: xs)

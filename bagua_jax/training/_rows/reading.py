@@ -216,6 +216,8 @@ def _operation(
     if name == "select_n" and xs[0].is_false:
         has_place = xs[1].place is not None
         return [xs[1]], Role(as_written=(1, 2) if has_place else ())
+    if name == kinds.EXPECTATION:
+        return [PLAIN, *xs[1:]], NO_ROLE
     if len(xs) > 1 and (kinds.is_copy(eqn) or name in kinds.PSUMS):
         done = {*forms.axes_of(eqn)} if name in kinds.PSUMS else set()
         return [x._replace(partial=x.partial - done) for x in xs], NO_ROLE

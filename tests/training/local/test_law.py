@@ -17,8 +17,11 @@ from jax.sharding import AxisType
 from jax.sharding import PartitionSpec as P
 from local_steps import draw, make_mesh, put, wrap
 
+import bagua_jax
+from bagua_jax import Workers
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax.algorithms import local_sgd
+from bagua_jax.compressors import identity
 from bagua_jax.training._rows.law import Lawful
 
 EVERY_STEP = local_sgd(axis_name="data", local_steps=1)
@@ -585,6 +588,25 @@ def test_a_summed_loss_with_a_prior_on_devices(devices, kind, rows, background):
     step = wrap(plain, mesh, EVERY_STEP, background=background)
     found = step.average(step(first, put(x, mesh, P("data")))[0])
     assert off(found, plain({"params": w}, x)[0], {"params": w}) < 1e-5
+
+
+@pytest.mark.quick
+def test_a_workers_devices_may_exchange_the_gradients_of_a_summed_loss(devices):
+    mesh = make_mesh((2, 2))
+    x = draw(8, 5)
+
+    def loss(w, x):
+        return errors(w, x).sum() + (w**2).sum()
+
+    take = bagua_jax.grad(loss, Workers.on(mesh, "fsdp"), exchange=identity())
+
+    def exchanging(state, x):
+        return {"params": state["params"] - 0.1 * take(state["params"], x)}, None
+
+    first = {"params": W}
+    step = wrap(exchanging, mesh, EVERY_STEP)
+    found = step.average(step(first, put(x, mesh, P(("data", "fsdp"))))[0])
+    assert off(found, descent(loss)(first, x)[0], first) < 1e-5
 
 
 @pytest.mark.parametrize("rows", [4, 8])

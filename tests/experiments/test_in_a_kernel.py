@@ -28,12 +28,7 @@ dashed = [x for x in figure.axes[0].lines if x.is_dashed() and len(x.get_ydata()
 measured = np.mean([run.summary["eval/gap"] for run in curves[:10]])
 print([float(measured), *(float(x.get_ydata()[-1]) for x in dashed[:2])])
 """
-STALE = """
-try:
-    curves[0].theory()
-except ValueError as error:
-    print(error, len(curves[-1].theory()))
-"""
+EARLIER_THEORY = "print(curves[0].theory()[-1]['eval/gap'])"
 INTERRUPT = """
 import contextlib
 
@@ -82,7 +77,7 @@ def test_the_tutorial_with_its_edit(tmp_path):
         "edit": method.replace("return mean", "return mean / 100"),
         "second sweep": sweep,
         "later losses": LOSSES,
-        "stale": STALE,
+        "earlier theory": EARLIER_THEORY,
         "earlier lines": LINES,
         "second lines": lines,
         "second formula": formula,
@@ -94,16 +89,20 @@ def test_the_tutorial_with_its_edit(tmp_path):
     }
     outputs = execute(cells, tmp_path)
     text = {k: "".join(x.get("text", "") for x in outputs[k]) for k in outputs}
+    printed = {  # a slow cell also shows its progress, on stderr
+        k: "".join(x.text for x in outputs[k] if x.get("name") == "stdout")
+        for k in outputs
+    }
 
     before, after = (ast.literal_eval(text[x]) for x in ("losses", "later losses"))
     assert after[9:] == before[9:] and min(after[:9]) > max(before[:9])
     for name in "theory", "predict":
-        printed = (x.text for x in outputs[name] if x.name == "stdout")
-        assert "".join(printed) == PAGE.output(name)
+        assert printed[name] == PAGE.output(name)
     assert "ours is an estimate" in text["lines"] and "no theory" not in text["lines"]
     assert text["formula"].count("theory") == text["formula"].count("gamma") == 1
-    assert re.match(r"ours has no theory: the method changed .* 51$", text["stale"])
     _, baseline, ours = ast.literal_eval(text["earlier lines"])
+    # A result keeps the method that it was trained with.
+    assert float(printed["earlier theory"]) == pytest.approx(ours, 0.05)
     measured, same, edited = ast.literal_eval(text["later lines"])
     assert same == baseline and edited > 10 * ours
     assert edited == pytest.approx(measured, 0.02)

@@ -371,7 +371,7 @@ def test_peak_host_memory_is_below_three_times_the_model_size(tmp_path):
     """
     rows = jax.NamedSharding(jax.make_mesh((2,), ("shards",)), jax.P("shards"))
     start = [jax.device_put(np.full(1 << 18, k, "f4"), rows) for k in range(12)]
-    options = {"local_steps": 1, "save_every": 1}
+    options = {"local_steps": 1, "save_every": 1, "statistics": lambda params: ()}
     with Island(tmp_path, start, **options) as island:
         island.step(start)  # compiles
         tracemalloc.start()

@@ -63,8 +63,10 @@ def test_adding_a_payload_equals_adding_its_decoded_vector(name):
 
 
 MEMORY = """
-import json, jax, jax.numpy as jnp
+import json, sys, jax, jax.numpy as jnp
 from bagua_jax import Workers, aggregators, algorithms as alg, compressors as C, wire
+from bagua_jax import _guard
+is_guarded = sys.argv[1] == "True"
 params = [jax.ShapeDtypeStruct((2**14,), jnp.float32)] * 12
 size, found = 12 * 2**16, {}
 given = {"axis_name": "workers", "bucket_bytes": 2**17}
@@ -79,6 +81,7 @@ for name, tx, numbers in (
     ("diana", alg.diana(C.qsgd(7, bucket=512), **given), (8, 128)),
     ("sparse_loco", alg.sparse_loco(local_steps=1, **given), (8, 128)),
 ):
+    tx = tx if is_guarded else _guard.unguarded(tx)
     for n in numbers:
         workers = Workers.devices(n)
         specs = workers.specs(tx.init, params)
@@ -89,22 +92,26 @@ for name, tx, numbers in (
         gathers = [c for c in wire.count(step).collectives if c.kind == "all-gather"]
         received = sorted(c.operand_bytes * c.group_size for c in gathers)
         kept = step.memory_analysis().temp_size_in_bytes - sum(received[-2:])
+        if is_guarded:
+            own = jax.tree.leaves(jax.eval_shape(tx.init, params))
+            kept -= sum(x.size * x.dtype.itemsize for x in own)
         found.setdefault(name, []).append(kept / size)
 print(json.dumps(found))
 """
 
 
 @pytest.mark.release
-def test_memory_grows_neither_with_the_workers_nor_with_the_buckets():
+@pytest.mark.parametrize("is_guarded", [False, True])
+def test_memory_grows_neither_with_the_workers_nor_with_the_buckets(is_guarded):
     """Temporary memory stays below 2.1 copies of the parameters, up to 128 workers.
 
     The receive buffers of the two largest all-gathers are not counted. There are six
-    buckets.
+    buckets. The guard against NaN may also hold the new state, next to the old one.
     """
     environment = {**os.environ, "JAX_NUM_CPU_DEVICES": "128", "JAX_PLATFORMS": "cpu"}
     # The flags from conftest.py turn off optimizations that save memory.
     del environment["XLA_FLAGS"]
-    run = [sys.executable, "-c", MEMORY]
+    run = [sys.executable, "-c", MEMORY, str(is_guarded)]
     out = subprocess.run(run, env=environment, capture_output=True, text=True)
     assert out.returncode == 0, out.stderr[-2000:]
     found = json.loads(out.stdout)

@@ -131,8 +131,10 @@ def test_gpt2_matches_the_plain_program(monkeypatch, tmp_path):
     """Run one layer of GPT-2 with Hugging Face's weights, if they can be downloaded."""
     for package in ("huggingface_hub", "safetensors", "tokenizers"):
         pytest.importorskip(package)
-    from huggingface_hub import hf_hub_download
+    from huggingface_hub import constants, hf_hub_download
 
+    # The environment may set a timeout of years, which overflows in the HTTP client.
+    monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 300)
     program = text_of("gpt2")
     for old, new in {
         "6, 12, 64, 8": "1, 12, 16, 4",

@@ -16,6 +16,7 @@
 #   More tests:
 #     make lint          run ruff and pyright only
 #     make test-ci       run the cases that CI has; ARGS=... passes options to pytest
+#     make test-slice    run ten minutes of the cases that CI lacks, chosen by the commit
 #     make test-core     run one part; also test-steps, test-processes, test-lab, test-release
 #     make test-oracles  run the oracles with XLA's default flags, which other tests replace
 #     make test-gpu      compile for GPUs without one, and replay their programs on CPUs
@@ -72,7 +73,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
 .PHONY: help demo published notebooks tables trainers docs test test-all test-ci test-gpu \
     test-oracles gpu-tests test-data data-tests test-cluster cluster-tests install install-cluster \
-    test-oldest test-windows check fast users newest lint format clean $(PARTS)
+    test-slice test-oldest test-windows check fast users newest lint format clean $(PARTS)
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -94,6 +95,9 @@ test: $(DEV)
 
 test-ci: $(DEV)
 	$(BIN)/pytest $(IN_THREE) --doctest-modules $(RESUME) $(ARGS) tests bagua_jax $(wildcard experiments/*.py)
+
+test-slice: $(DEV)
+	$(BIN)/pytest -q --slice="$$(git rev-parse --short=8 HEAD)" $(ARGS) tests
 
 test-all:
 	@cluster=test-cluster; tests/cluster/slurm.sh check || cluster=; \

@@ -62,7 +62,7 @@ collect_ignore = [
 ]
 collect_ignore += ["cluster"]  # needs root and SLURM: make test-cluster
 
-pytest_plugins = ["sets", "resuming", "deprecations"]
+pytest_plugins = ["sets", "slicing", "resuming", "deprecations"]
 
 
 def pytest_collection_modifyitems(items: list) -> None:

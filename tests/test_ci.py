@@ -47,7 +47,7 @@ def run(*command: str, cwd: Path, **environment: object) -> tuple[int, list[str]
 
 
 PARTS = "newest install lint install-cluster test-cluster test-gpu test test-ci".split()
-PARTS += ["test-oldest"]
+PARTS += ["test-oldest", "test-slice"]
 
 
 @pytest.mark.release_except("none", "lint", "test-ci", "test-oldest")
@@ -74,7 +74,7 @@ def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
     timed = re.findall(r"\d min  make (.*)", "\n".join(lines))
     assert sorted(timed) == sorted(x + " FAILED" * (x == failing) for x in PARTS)
     failed = "1 failed, " * (failing != "none")
-    assert re.fullmatch(rf"{failed}27 passed, 9 skipped in \d+s", lines[-1])
+    assert re.fullmatch(rf"{failed}30 passed, 10 skipped in \d+s", lines[-1])
 
 
 @pytest.mark.parametrize(

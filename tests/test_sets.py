@@ -39,6 +39,15 @@ def test_ours():
         warnings.warn("old", DeprecationWarning)
     assert said[0].filename == __file__
 """
+FOR_A_RELEASE = """
+import pytest
+
+@pytest.mark.release
+def test_first(): assert False
+
+@pytest.mark.release
+def test_second(): assert False
+"""
 STOPPING = """
 import os, pytest
 
@@ -56,7 +65,7 @@ def test_killed(): "STOP" in os.environ and os._exit(9)
 
 
 def run_pytest(folder: Path, *options: str, **variables: str) -> tuple[int, str]:
-    plugins = "-p sets -p resuming -p deprecations -p xdist.plugin".split()
+    plugins = "-p sets -p slicing -p resuming -p deprecations -p xdist.plugin".split()
     variables |= {"PYTHONPATH": f"{ROOT}/tests", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     ran = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", *plugins, *options],
@@ -85,6 +94,29 @@ def test_a_mark_that_names_no_case_fails_its_test(tmp_path):
     (tmp_path / "test_x.py").write_text(MARKED.replace("1-a", "2-a"))
     status, said = run_pytest(tmp_path)
     assert status == 1 and "no case has the id '2-a'" in said
+
+
+def test_the_commit_chooses_a_case_of_each_function_that_waits_for_a_release(tmp_path):
+    (tmp_path / "test_x.py").write_text(MARKED)
+
+    def collect(commit):
+        said = run_pytest(tmp_path, "--collect-only", f"--slice={commit}")[1]
+        return tuple(re.findall(r"::test_(.*)", said))
+
+    slices = [collect(commit) for commit in "abcdef"]
+    waiting = {f"product[{x}]" for x in ("1-b", "11-a", "11-b")}
+    assert all(len(x) == 2 and "long" in x and waiting & {*x} for x in slices)
+    assert {x.index("long") for x in slices} == {0, 1}
+    assert len(set().union(*slices)) > 2
+    assert collect("a") == slices[0]
+
+
+def test_a_slice_fails_with_its_cases_and_starts_none_after_its_time(tmp_path):
+    (tmp_path / "test_x.py").write_text(FOR_A_RELEASE)
+    status, said = run_pytest(tmp_path, "--slice=a")
+    assert status == 1 and "2 failed" in said
+    status, said = run_pytest(tmp_path, "--slice=a", "--slice-minutes=0")
+    assert status == 1 and "1 failed" in said and "1 of the 2 functions" in said
 
 
 @pytest.mark.release

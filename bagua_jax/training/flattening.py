@@ -61,8 +61,8 @@ def flattened(
         The state of ``tx`` for a tuple of vectors, one per bucket.
 
     Theory:
-        Values stay the same up to rounding. A codec with blocks, as in ``bytegrad``,
-        may round differently, because a block can now span several arrays.
+        Values stay the same up to rounding. A codec with blocks may round differently,
+        because a block can now span several arrays.
 
     Differences from the paper:
         In BAGUA parameters and gradients are views into the buckets. JAX has no views,

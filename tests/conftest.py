@@ -154,9 +154,12 @@ def without_figures(monkeypatch) -> SimpleNamespace:
     return switch
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="session", autouse=True)
 def devices() -> list:
-    """Return the eight host devices that act as workers."""
+    """Return the eight host devices that act as workers.
+
+    Every test asks, because a command that starts the backend chooses its own number.
+    """
     found = jax.devices()
     assert len(found) == 8, f"tests need 8 host devices, got {len(found)}"
     return found

@@ -231,6 +231,8 @@ def wrapped(name, wrapper):
 
     make.__module__ = __name__
     make.__name__ += f"_{wrapper}"
-    register = algorithm(entry.placement, entry.family, **vars(entry._declared))
+    declared = dict(vars(entry._declared))
+    declared["corrects"] = declared.pop("_corrects")
+    register = algorithm(entry.placement, entry.family, **declared)
     globals()[make.__name__] = register(make)
     return f"{__name__}:{make.__name__}"

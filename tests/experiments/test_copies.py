@@ -79,6 +79,7 @@ def compare(lab, monkeypatch, name, fields):
     for key in copy.summary.keys() - {
         "label",
         "algorithm",
+        "is_optimizer",  # stored only for a user's algorithm
         "time/steps_per_s",
         "link_parts",
     }:

@@ -303,7 +303,7 @@ def test_every_list_flag_of_every_command_adds_up():
 @pytest.mark.parametrize("seed", [0, 1])
 def test_each_run_of_a_sweep_equals_the_single_run_with_the_same_fields(lab, seed):
     rng = random.Random(seed)
-    name, field = [("adamw", "weight_decay"), ("sgd", "momentum")][seed % 2]
+    name, field = [("adam", "b1"), ("sgd", "momentum")][seed % 2]
     shared = {"name": name, "learning_rate": 0.05, field: round(rng.random(), 2)}
     rates = [round(rng.uniform(0.01, 0.3), 3) for _ in range(3)]
     ratio, run_seed = round(rng.uniform(0.2, 0.9), 2), rng.randrange(100)
@@ -322,7 +322,9 @@ def test_each_run_of_a_sweep_equals_the_single_run_with_the_same_fields(lab, see
     fields = TINY | {"optimizer": shared, "algorithms": [*algorithms.values()]}
     flags = [word for each in grid for word in ("--grid", each)]
     with contextlib.chdir(lab.root):
-        assert lab.main("sweep", lab.config(**fields), *flags, "--part", "0/1")[0] == 0
+        path = lab.config(**fields)
+        status, _, complaint = lab.main("sweep", path, *flags, "--part", "0/1")
+        assert status == 0, complaint
 
     # The single runs are written out here, without the code of sweeps.
     def at(rate):

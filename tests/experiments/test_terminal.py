@@ -34,7 +34,7 @@ ASCII = environment(LC_ALL="C", PYTHONIOENCODING="ascii", PYTHONUTF8="0")
         (["run", "demo", "--help"], 0, ["--steps"]),
         (["run", "demo", "--steps", "é"], 2, ["--steps"]),
         (["run", "démo"], 2, ["'d\\udcc3\\udca9mo'", "'demo'"]),
-        (RUN, 0, ["distance2", "bytegrad", "results.json"]),
+        ([*RUN[:-1], "decentralized"], 0, ["distance2", "results.json"]),
         (["what-if"], 0, ["bytegrad"]),
     ],
     ids=lambda x: " ".join(x[:2]) if isinstance(x, list) else "",

@@ -219,7 +219,7 @@ def test_a_thousand_independent_errors_average_out():
     options = {"plan": "all_gather", "error_feedback": "none", "shared_optimum": True}
     found = prove("compressed_mean", 0.5, 1000, 1.0, omega=99, **options)
     assert_tight(found.rate, 0.25 + 0.25 * 99 / 1000)
-    assert 'mask="private"' in found.assumptions
+    assert "each worker draws independently" in found.assumptions
 
 
 def test_the_code_is_read_at_the_number_of_workers_that_is_asked_for():
@@ -284,7 +284,6 @@ def test_opposite_deviations_do_not_share_an_error():
     assert prove(make, workers=3, **given).rate > 0.91
 
 
-@pytest.mark.release
 def test_the_matrix_of_reduced_workers_is_that_of_their_function():
     proof = prove(ef21p_diana, 0.2, 3, omega=1, delta=0.8, params=VECTOR).lyapunov
     rng = np.random.default_rng(0)

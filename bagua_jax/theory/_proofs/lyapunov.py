@@ -98,7 +98,7 @@ class Lyapunov:
         errors: Any = (),
     ) -> float:
         """Return the value at a state of a run."""
-        z = self._stored(jax.tree.leaves((params, state)))
+        z = self._stored(self._leaves(params, state))
         x = z[0]
         first = jax.tree.map(lambda leaf: leaf[0], params)
         unravel: Callable[[Any], Any] = jax.vmap(ravel_pytree(first)[1])
@@ -138,6 +138,15 @@ class Lyapunov:
         )
         quadratic = np.vdot(w, np.tensordot(self._matrix, w, 1)) / w.shape[1]
         return float(quadratic + self.weights @ np.asarray(gaps))
+
+    def _leaves(self, params: Any, state: Any) -> list[Any]:
+        """Return the leaves that the proof has traced: no stamps for a restart."""
+        leaves = jax.tree.leaves(params)
+        for path, leaf in jax.tree.leaves_with_path(state):
+            name = "state" + jax.tree_util.keystr(path)
+            if name in self._method.names or not name.endswith(".stamp"):
+                leaves.append(leaf)
+        return leaves
 
     def _stored(self, leaves: list[Any]) -> list[np.ndarray]:
         """Return the vectors [n, d] of z. A model that is one vector may have any d."""

@@ -284,26 +284,23 @@ def powersgd_on_a_flat_spectrum(effort):
 # --- gossip ---------------------------------------------------------------------------
 
 
-def naive_gossip():
-    return _with_additive_noise(algorithms.quantized_gossip)
+def _with_additive_noise(factory, **settings):
+    """Simulate gossip from zeros, with noise that does not scale with the vector."""
 
+    def make():
+        return factory(additive(1.0), axis_name=AXIS)
 
-def _with_additive_noise(factory):
-    """Build a gossip algorithm with noise that does not scale with the vector."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message=".* state no omega")
-        return factory(additive(1.0), axis_name=AXIS)
+        return simulate(make, start=np.zeros((N, 32)), curvature=0.0, **settings)
 
 
 @functools.cache
 def run_naive_gossip(effort):
-    return simulate(
-        naive_gossip,
-        steps=80,
-        start=np.zeros((N, 32)),
-        curvature=0.0,
-        replicas=48 * effort,
-    ).astype(np.float64)
+    models = _with_additive_noise(
+        algorithms.quantized_gossip, steps=80, replicas=48 * effort
+    )
+    return models.astype(np.float64)
 
 
 @row("C.1", MONTE_CARLO, lambda: 80 / N)
@@ -334,10 +331,6 @@ def naive_gossip_stalls():
     return predict, measure
 
 
-def ecd():
-    return _with_additive_noise(algorithms.ecd_psgd)
-
-
 def model_and_estimates(params, state):
     return params, params + state.offset
 
@@ -352,11 +345,9 @@ def ecd_estimates():
     weight = 1 / 3
 
     def measure(effort):
-        x, mixed = simulate(
-            ecd,
+        x, mixed = _with_additive_noise(
+            algorithms.ecd_psgd,
             steps=times[-1],
-            start=np.zeros((N, 32)),
-            curvature=0.0,
             replicas=64 * effort,
             observe=model_and_estimates,
         )

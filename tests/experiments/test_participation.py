@@ -132,7 +132,8 @@ def test_a_sampled_run_trains_and_continues_inside_a_round(lab, name):
     assert lab.state(name, "rest") == lab.state(name, "whole")
     first, *_, last = lab.lines(name, "whole")
     assert last["eval/excess_loss"] != first["eval/excess_loss"]
-    assert last.get("consensus/distance_sq", 0) == 0
+    has_one_model = last.get("consensus/distance_sq", 0) == 0
+    assert has_one_model == (name != "local_only")
 
 
 def test_a_sweep_samples_each_run_as_if_it_were_alone(lab):
@@ -189,8 +190,11 @@ def test_full_participation_resumes_on_other_workers(lab, shares):
         parent = str(lab.folder("local_sgd", name))
         changes = {"participation": then, "workers": 3, "resume_from": parent}
         trained(lab, FEDAVG, f"{name}_rest", optimizer="adam(0.1)", **changes)
-    ends = [lab.lines("local_sgd", f"{x}_rest")[-1] for x in ("plain", "server")]
-    assert ends[0] == pytest.approx(ends[1])
+    plain, server = (
+        lab.lines("local_sgd", f"{x}_rest")[-1] for x in ("plain", "server")
+    )
+    # With a server, there are no results of the workers' own models.
+    assert server == pytest.approx({key: plain[key] for key in server})
 
 
 def test_full_participation_continues_from_the_layout_of_format_4(lab, monkeypatch):

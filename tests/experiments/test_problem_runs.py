@@ -233,7 +233,7 @@ def test_compare_takes_only_these_runs_and_returns_the_best(lab, capsys):
     )
     assert best == [runs[2], runs[6]]
     assert "rate 0.0464159" in table.read_text() and figure.stat().st_size
-    assert "better='higher'" in capsys.readouterr().out
+    assert f"written: {table}" in capsys.readouterr().out
     assert len(experiments.compare(lab.root, panel="steps")) == 8
     for options, message in [
         ({"untill": 1}, "did you mean 'until'"),

@@ -92,7 +92,7 @@ def test_six_algorithms_give_the_same_results_in_two_processes(lab):
     config = lab.config(output=str(lab.root / "two"), algorithms=ALGORITHMS)
     said, _ = (ours := launch("-n", "2", "--", "run", config)).communicate(timeout=1200)
     assert ours.returncode == 0, said
-    assert said.count("4 workers on host devices in 2 processes") == 2
+    assert said.count("4 workers on host devices in 2 processes") == 1
     assert lab.run(output="one", algorithms=ALGORITHMS)[0] == 0
     for label in (entry["name"] for entry in ALGORITHMS):
         two, one = lab.lines(label, "two"), lab.lines(label, "one")

@@ -100,10 +100,7 @@ class _Writer:
             self.lines.append(line)
             return
         root, name, shape, op, operands, attributes = found.groups("")
-        self._shapes[name] = shape
-        elements = re.finditer(rf"{_ARRAY.pattern}|\([^()]*\)", shape[1:])
-        for k, element in enumerate(elements):  # as jax 0.12 names them
-            self._shapes[f"{name}#{k}"] = element[0]
+        self._define(name, shape)
         if op in ("send", "recv", "async-update"):
             raise UntranslatableError(op)
         if op.endswith("-start"):
@@ -117,6 +114,14 @@ class _Writer:
         attributes = _for_replicas(op, attributes)
         last = self._translate(shape, op, operands.split(", "), attributes, original)
         self.lines[-1] = root + name + self.lines[-1].removeprefix(last)
+
+    def _define(self, name: str, shape: str) -> None:
+        """Keep a shape, and those of a tuple's elements under the names of jax 0.12."""
+        self._shapes[name] = shape
+        if shape.startswith("("):
+            elements = re.finditer(rf"{_ARRAY.pattern}|\([^()]*\)", shape[1:])
+            for k, element in enumerate(elements):
+                self._define(f"{name}#{k}", element[0])
 
     def _translate(self, shape, op, operands, attributes, original) -> str:
         results = _Array.all_in(shape)

@@ -100,7 +100,7 @@ floor = {name: average(x[:, rest].mean((1, 2))) for name, (x, _) in measured.ite
 
 # %% [markdown]
 # **Prediction** for the steps after the warm-up. It uses the frozen second moment v of
-# each replica (independent run).
+# each replica (independent run), with Adam's correction of its bias.
 
 
 # %%
@@ -110,7 +110,7 @@ def heavy_ball_floor(h, v):
     return step * (1 + b1) / (n * h * (1 - b1) * (2 * (1 + b1) - step * h))
 
 
-frozen = measured["frozen, not compressed"][1]
+frozen = measured["frozen, not compressed"][1] / (1 - b2**warm)
 predicted = heavy_ball_floor(h, frozen).mean(0)
 model = modes.frozen_adam(n, h[0], gamma, second_moment=frozen[0, 0], b1=b1)
 by_modes = model.variance[0] / n

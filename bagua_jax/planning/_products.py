@@ -48,6 +48,9 @@ def product_of(op: _Instruction, around: Mapping[str, _Instruction]) -> Product 
             output, kernel = right, result
         terms = (n for n, d in zip(_sizes(kernel), labels[1], strict=False) if d != "o")
         flops = 2 * math.prod(_sizes(output)) * math.prod(terms)
+        # The gradient of a stride puts zeros between its inputs, which cuDNN skips.
+        if gaps := re.search(r"lhs_dilate=([\dx]+)", op.tail):
+            flops /= math.prod(map(int, gaps[1].split("x")))
         return Product(flops, _width(left, op.tail), is_convolution=True)
     return None
 

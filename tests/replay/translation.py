@@ -185,6 +185,10 @@ class _Writer:
             (result,) = _Array.all_in(shape)
             junk = "true" if result.dtype == "pred" else 77
             return self._full(result, "nan" if "f" in result.dtype else junk)
+        if target == "__gpu$TopK":  # without its scratch memory
+            values, indices, *_ = _Array.all_in(shape)
+            rest = f", k={values.sizes[-1]}, largest=true"
+            return self._add(f"({values}, {indices})", "topk", *operands, rest=rest)
         if target in ("__cublas$gemm", "__cublas$lt$matmul"):
             text = original.partition("backend_config=")[2]
             config = json.JSONDecoder().raw_decode(text)[0]["gemm_backend_config"]

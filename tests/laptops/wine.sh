@@ -33,7 +33,9 @@ fi
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cp -R bagua_jax pyproject.toml README.md LICENSE "$work"
+# A later jsonschema needs bcryptprimitives.dll, which Windows has and Wine 8 lacks.
 "$top/tools/bin/uv" pip install --quiet --python "$top/tools/bin/python" \
     --python-platform x86_64-pc-windows-msvc --python-version "$version" \
-    --target "$top/python/Lib/site-packages" "${work}[async,experiments]" ipython jupytext
+    --target "$top/python/Lib/site-packages" "${work}[async,experiments]" \
+    ipython jupytext 'jsonschema<4.18'
 "$wine" "$top/python/python.exe" "$@" </dev/null 2>&1 | cat  # Wine needs pipes, not files

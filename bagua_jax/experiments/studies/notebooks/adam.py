@@ -29,7 +29,7 @@ from bagua_jax.theory import modes
 
 studies.use_style()
 n, d, gamma, b1, b2 = 8, 128, 0.01, 0.9, 0.99
-warm, steps, replicas = studies.choose((300, 2000, 16), (150, 500, 4))
+warm, steps, replicas = studies.choose((300, 2000, 16), (150, 1000, 16))
 problem = theory.quadratic(n, np.geomspace(0.3, 1, d), zeta=20.0, sigma=1.0)
 h = problem.curvature[0]
 

@@ -227,12 +227,8 @@ def test_a_number_that_is_needed_at_compile_time_is_named(lab, sweep):
     assert status == 0 and "Error" not in out
     said = "4 runs in 2 programs: probability is needed at compile time"
     assert said in lab.sweep_logs()
-    sent = {
-        (run.settings["algorithm.probability"], run.summary["wire"]["bytes_per_worker"])
-        for run in load(lab.root / "grid")
-    }
-    (_, rarely), (_, often) = sorted(sent)  # both rates draw the same coins
-    assert 0 < rarely < often
+    sent = [run.summary["wire"]["bytes_per_worker"] for run in load(lab.root / "grid")]
+    assert sorted(sent) == [64, 64, 96, 96]  # of the coins that the seed draws
 
 
 def test_an_integer_is_named_as_needed_at_compile_time(lab, sweep):

@@ -235,18 +235,17 @@ def test_memory_traffic_on_h100s_stays_within_its_bounds(
 
 @pytest.mark.release
 @pytest.mark.plan
-@pytest.mark.parametrize("row", ["diloco", "low_precision_decentralized"])
+@pytest.mark.parametrize(
+    ("row", "added"), [("diloco", 1), ("low_precision_decentralized", 3)]
+)
 def test_the_search_for_loaded_weights_costs_later_steps_no_traffic(
-    cuda, benchmark, monkeypatch, row
+    cuda, benchmark, monkeypatch, row, added
 ):
     """A user's own chain has that search, and the chain of a config has not."""
     monkeypatch.setattr(benchmark, "program", benchmark.program.__wrapped__)
     with extra_args.starts_from_init(True):
         without = benchmark.measure(row)
-    found = benchmark.measure(row)
-    # One small kernel for the search, and two for the stamp of a restart.
-    assert 1 <= found.pop("kernels") - without.pop("kernels") <= 3
-    assert found == without
+    assert benchmark.measure(row) == without | {"kernels": without["kernels"] + added}
 
 
 IS_OLD_JAX = jax.__version_info__ < (0, 12)

@@ -273,10 +273,12 @@ def test_programs_stay_small_with_many_buckets_and_workers(
 
 NODES = "memory={owners: [8, 8]}"
 SPARSE = "topk(0.01), plan=scatter_reduce, memory={owners: [512]}"
+# With jax 0.10, revise_variance causes 22 of its bytes of traffic.
+ONE_BIT = f"one_bit_adam(learning_rate=0.001, {NODES})"
 OWN_PARTS = [  # row, model, workers; most state, temporary memory and traffic
     (MEAN(f"blockwise(8, keep_zero=false), {NODES}"), "gpt2", 64, 12.6, 5.9, 48),
     (MEAN(SPARSE), "gpt2", 512, 16, 6, 72),
-    (f"one_bit_adam(learning_rate=0.001, {NODES})", "deep", 64, 4 + 9, 9.5, 54),
+    (ONE_BIT, "deep", 64, 4 + 9, 9.5, 59 if IS_OLD_JAX else 53),
     (f"low_precision_decentralized({NODES})", "deep", 64, 12 + 2, 9.5, 67),
 ]
 

@@ -85,7 +85,7 @@ class Door:
     async def _accept(self) -> None:
         while True:
             try:
-                visitor, _ = await self._loop.sock_accept(self._listener)
+                visitor = await self._next_visitor()
             except OSError:  # the client has left, or no descriptor is free
                 self._close_one(self._strangers, "no descriptor left")
                 await asyncio.sleep(_PAUSE_S)
@@ -101,6 +101,20 @@ class Door:
             elif len(self._strangers) > MOST_STRANGERS:
                 self._close_one(self._strangers, "too many strangers")
             await asyncio.sleep(_PAUSE_S)
+
+    async def _next_visitor(self) -> socket.socket:
+        """Accept a connection; ``sock_accept`` can lose one if it is cancelled."""
+        while True:
+            with contextlib.suppress(BlockingIOError):
+                visitor, _ = self._listener.accept()
+                visitor.setblocking(False)
+                return visitor
+            arrival = asyncio.Event()
+            self._loop.add_reader(self._listener, arrival.set)
+            try:
+                await arrival.wait()
+            finally:
+                self._loop.remove_reader(self._listener)
 
     def _close_one(self, among: dict[asyncio.Task, float], reason: str) -> None:
         """Close the connection that was silent for longest; if tied, the oldest."""

@@ -4,9 +4,12 @@ It limits the number and lifetime of unauthenticated connections ("strangers"), 
 authenticated peers, and leaves file descriptors free for files.
 """
 
+import asyncio
 import contextlib
+import gc
 import importlib
 import resource
+import select
 import socket
 import subprocess
 import sys
@@ -359,3 +362,21 @@ def test_the_benchmark_records_a_valid_greeting_and_hello(monkeypatch):
     strangers = importlib.import_module("benchmarks.strangers")
     data = strangers.recorded(SECRET)
     assert data[:64] == GREETING and data[66:72] == b"\x05HELLO"
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_client_that_arrives_while_the_door_closes_leaves_no_open_socket():
+    listener = socket.create_server(("127.0.0.1", 0))
+    door = _connection_limit.Door(listener, "unused", most=1)
+
+    async def arrive(client):  # in the door's thread, so that both happen in one turn
+        await asyncio.sleep(0.01)
+        client.connect(listener.getsockname())
+        select.select([listener], [], [])
+        door._loop.call_soon(door._closing.set)
+
+    with socket.socket() as client:
+        asyncio.run_coroutine_threadsafe(arrive(client), door._loop)
+        door._thread.join()
+    gc.collect()  # an open socket would warn
+    assert listener.fileno() == -1

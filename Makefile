@@ -51,7 +51,8 @@ IN_THREE := -q -n 3 --dist worksteal
 SET := all
 CASES = $(if $(filter ci,$(SET)),,--all) $(RESUME) $(ARGS)
 # Collecting only the files that have a mark saves time.
-marked = -m $(1) $$(grep -rlw --include='test_*.py' 'mark\.$(1)' tests | sort)
+FOLDERS := tests
+marked = -m $(1) $$(grep -rlw --include='test_*.py' 'mark\.$(1)' $(FOLDERS) | sort)
 
 # The parts of the tests, by what they protect. Each has the examples of its docstrings.
 PARTS := test-core test-steps test-processes test-lab test-release
@@ -131,10 +132,13 @@ test-data:
 data-tests: $(DATA)
 	JAX_PLATFORMS=cpu $(BIN)/pytest -q $(CASES) tests/experiments/test_data_recipes.py
 
-# With SET=ci, only the quick tests.
+# With SET=ci, only the quick tests of the parts that depend most on the version of jax.
+CLOSE_TO_JAX := $(addprefix tests/,algorithms compatibility compressors core internal planning \
+    primitives testing theory training wire)
 test-oldest: export PIP_CONSTRAINT := $(CURDIR)/.ci/oldest.txt
 test-oldest:
-	@$(MAKE) --no-print-directory $(if $(filter ci,$(SET)),test,test-ci) PYTHON=python3.12 VENV=.venv-oldest
+	@$(MAKE) --no-print-directory $(if $(filter ci,$(SET)),test FOLDERS="$(CLOSE_TO_JAX)",test-ci) \
+	    PYTHON=python3.12 VENV=.venv-oldest
 ifneq ($(SET),ci)
 	@$(MAKE) --no-print-directory gpu-tests PYTHON=python3.12 VENV=.venv-oldest-gpu
 endif

@@ -164,6 +164,13 @@ class Cluster:
         return "cuda" if self.chip in GPUS else "tpu"
 
     @property
+    def _memory_bytes(self) -> int:
+        """The memory of a device; for a TPU, that of the smallest chip."""
+        if self.platform == "tpu":
+            return 16 * 10**9
+        return int(GPUS[self.chip]["device_memory_size"])
+
+    @property
     def has_timeline(self) -> bool:
         """Whether XLA predicts times. It does not for TPU and A100."""
         return self.platform == "cuda" and self.chip != "a100"

@@ -24,7 +24,7 @@ import jax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal.arguments import require, require_within
-from bagua_jax._internal.system import durable, extras, local_folders
+from bagua_jax._internal.system import durable, extras, local_folders, target
 from bagua_jax.network import Network
 from bagua_jax.planning.clusters import Cluster
 from bagua_jax.planning.schedule import Schedule, read_schedule
@@ -246,7 +246,8 @@ def lower(
     workers = Workers.abstract(shape, axis_name, shards, per_device=per_device)
     program = workers.spmd(fn, in_specs, **jit)
     placed = workers.placed(args, in_specs, shard_specs)
-    with on_nodes(cluster.nodes[::size].repeat(per_device)):
+    nodes = cluster.nodes[::size].repeat(per_device)
+    with on_nodes(nodes), target.planning_for(cluster._memory_bytes):
         traced = program.trace(*placed)
     return traced.lower(lowering_platforms=(cluster.platform,))
 

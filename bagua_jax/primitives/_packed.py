@@ -41,14 +41,10 @@ def run(axes: tuple[str, ...], body: forms.Body, inputs: Sequence[Any]) -> list[
         if not _uses(eqn, axes):
             return jaxprs.apply(eqn, *xs)
         form = forms.nested(eqn)
-        with jax.named_scope(str(eqn.source_info.name_stack)):  # wire.count reads it
+        with jaxprs.in_scope_of(eqn):
             if not isinstance(form, forms.Call | forms.Scan | forms.While | forms.Cond):
                 return [_collective(eqn, xs)]
-            if isinstance(form, forms.Call) and forms.is_update(form.body):
-                return once.differentiable(functools.partial(run, axes, form.body, xs))
-            if isinstance(form, forms.Call) and form.has_rules:
-                xs = [*map(_without_derivative, xs)]
-            return jaxprs.rebuild(form, functools.partial(run, axes), xs)
+            return once.rebuild(form, functools.partial(run, axes), xs)
 
     return jaxprs.evaluate(body.jaxpr, body.consts, inputs, equation)
 
@@ -78,20 +74,6 @@ def _unsupported(what: str) -> NotImplementedError:
     return NotImplementedError(
         f"Workers: several workers per device cannot run {what}. Communicate through "
         "bagua_jax.primitives, or use one device per worker."
-    )
-
-
-@jax.custom_jvp
-def _without_derivative(x: jax.Array) -> jax.Array:
-    """Guard the input of a call whose custom derivative is lost by rebuilding it."""
-    return x
-
-
-@_without_derivative.defjvp
-def _(primals: Any, tangents: Any) -> Any:
-    raise NotImplementedError(
-        "Workers: with several workers per device, a custom derivative around a "
-        "collective must be taken inside the per-worker function. Move jax.grad there."
     )
 
 

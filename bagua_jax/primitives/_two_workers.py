@@ -11,10 +11,10 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 from jax import lax
-from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
 from bagua_jax._internal import link_notes, mesh_axes
+from bagua_jax._internal.jaxprs import kinds
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
@@ -93,7 +93,7 @@ def _in_order(own: jax.Array, other: jax.Array, axis: AxisName) -> jax.Array:
 
 # Returns its first argument with the type of the second. JAX cannot know that the
 # result of `_in_order` is equal on both workers in an all-gather.
-_typed_as_p = Primitive("typed_as")
+_typed_as_p = kinds.OwnPrimitive("typed_as")
 _typed_as_p.def_impl(lambda x, like: x)
 _typed_as_p.def_abstract_eval(lambda x, like: like)
 mlir.register_lowering(_typed_as_p, lambda _, x, like: [x])

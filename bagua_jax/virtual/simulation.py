@@ -11,6 +11,7 @@ from jax.flatten_util import ravel_pytree
 from bagua_jax import primitives
 from bagua_jax.compressors import Compressor
 from bagua_jax.compressors._sending import as_sent
+from bagua_jax.training._per_worker import simulating
 from bagua_jax.virtual.turns import Turns
 
 __all__ = ["Local", "Trained", "compressed", "simulate"]
@@ -108,9 +109,10 @@ def simulate(
         models = jax.tree.map(lambda v: v[row.source.reshape(-1)], versions)
         index, count = jnp.maximum(worker, 0), row.count.reshape(-1)
         messages = None
+        all_local = simulating.vmap(local, (0, 0, 0, 0), 0, {None: len(index)})
         for number in range(passes):  # several messages of one worker run in order
             before = jax.tree.map(lambda x: x[index], own)
-            found, after = jax.vmap(local)(models, before, index, count)
+            found, after = all_local(models, before, index, count)
             now = (worker >= 0) & (again == number)
             own = jax.tree.map(
                 lambda x, a: x.at[jnp.where(now, index, len(x))].set(a, mode="drop"),  # noqa: B023

@@ -7,7 +7,14 @@ That file also names the primitives of a new JAX that have no class yet.
 
 from typing import Any
 
+from jax import lax
+from jax.extend.core import Primitive, primitives
+
 from bagua_jax._internal.jaxprs import forms
+
+
+class OwnPrimitive(Primitive):
+    """A primitive of this library. It computes nothing, and only marks its arrays."""
 
 
 def _names(text: str) -> frozenset[str]:
@@ -109,6 +116,42 @@ PSUMS = _names("psum psum_invariant")
 
 SILENT = RETYPINGS | {"axis_index"}
 """They name an axis, and send nothing."""
+
+
+# --- JAX's own rules for vmap are right ---
+
+_EXPORTED = (
+    *vars(lax).values(),
+    *vars(lax.linalg).values(),
+    *vars(primitives).values(),
+)
+_ORDINARY = frozenset(x.name for x in _EXPORTED if isinstance(x, Primitive))
+_ORDINARY |= IDENTITIES | RETYPINGS | {"custom_vmap_call"}
+_ORDINARY |= _names("all_gather_invariant reduce_scatter geqp3 geqrf")
+_ORDINARY |= _names("addupdate freeze new_ref check debug_callback debug_print")
+_ORDINARY |= _names("from_edtype to_edtype random_clone random_unwrap random_wrap")
+_ORDINARY |= _names("dce_sink random_gamma_grad random_poisson raw_bits")
+# Under vmap, all rows would draw from the state of the first.
+_ORDINARY -= _names("rng_bit_generator rng_uniform")
+
+
+def is_ordinary(eqn: Any) -> bool:
+    """Return whether ``vmap`` of an equation gives what it gives for each row alone.
+
+    That is known of JAX's ordinary operations. Any other primitive is a *kernel*: many
+    have no rule for ``vmap``, or a faulty one. What a loop or a call holds is left out.
+    """
+    if isinstance(eqn.primitive, OwnPrimitive):
+        return True
+    if eqn.primitive.name.startswith("random_"):  # these keys use rng_bit_generator
+        if any(str(x.aval.dtype).endswith("rbg>") for x in eqn.invars):
+            return False
+    return eqn.primitive.name in _ORDINARY or isinstance(forms.nested(eqn), forms.Known)
+
+
+def has_own_vmap_rule(eqn: Any) -> bool:
+    """Return whether an equation is a ``custom_vmap``, which may combine the rows."""
+    return eqn.primitive.name == "custom_vmap_call"
 
 
 def is_identity(eqn: Any) -> bool:

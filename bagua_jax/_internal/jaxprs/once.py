@@ -6,7 +6,7 @@ conditional. A program that is not differentiated compiles to the loop alone.
 
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -14,7 +14,7 @@ from jax import lax
 from jax.core import eval_jaxpr
 from jax.custom_derivatives import SymbolicZero
 
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, running
 from bagua_jax._internal.jaxprs.running import apply, evaluate
 
 
@@ -24,6 +24,36 @@ def differentiable(loop: Callable[[], Any]) -> Any:
         return loop()
     # The trace makes inputs of all arrays that the loop's body closes over.
     return _trace_and_run(loop, _equation, axes=[])
+
+
+def rebuild(
+    form: forms.Call | forms.Scan | forms.While | forms.Cond,
+    run: Callable[[forms.Body, list[Any]], Sequence[Any]],
+    inputs: list[Any],
+) -> list[Any]:
+    """Do :func:`.running.rebuild` in a program that may still be differentiated.
+
+    A loop of :func:`differentiable` keeps its derivative. Any other custom derivative
+    is lost, so asking for it raises an error.
+    """
+    if isinstance(form, forms.Call) and forms.is_update(form.body):
+        return differentiable(functools.partial(run, form.body, inputs))
+    if isinstance(form, forms.Call) and form.has_rules:
+        inputs = [*map(_without_derivative, inputs)]
+    return running.rebuild(form, run, inputs)
+
+
+@jax.custom_jvp
+def _without_derivative(x: jax.Array) -> jax.Array:
+    return x
+
+
+@_without_derivative.defjvp
+def _(primals: Any, tangents: Any) -> Any:
+    raise NotImplementedError(
+        "Workers: with several workers per device, a custom derivative around a "
+        "collective must be taken inside the per-worker function. Move jax.grad there."
+    )
 
 
 def _trace_and_run(

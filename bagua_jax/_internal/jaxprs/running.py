@@ -2,7 +2,7 @@
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -35,14 +35,30 @@ def evaluate(
     """
     env = dict(zip(jaxpr.constvars, consts, strict=True))
     env.update(zip(jaxpr.invars, args, strict=True))
+    run_equations(jaxpr.eqns, env, equation, literal)
+    return read(jaxpr.outvars, env, literal)
 
-    def read(atoms):
-        return [literal(a.val) if isinstance(a, Literal) else env[a] for a in atoms]
 
-    for eqn in jaxpr.eqns:
+def run_equations(
+    equations: Sequence[Any],
+    env: dict[Any, Any],
+    equation: Callable[[Any, list[Any]], Sequence[Any]],
+    literal: Callable[[Any], Any] = lambda x: x,
+) -> None:
+    """Do the work of :func:`evaluate` for some equations, and add their values."""
+    for eqn in equations:
         with at_line_of(eqn):
-            env.update(zip(eqn.outvars, equation(eqn, read(eqn.invars)), strict=True))
-    return read(jaxpr.outvars)
+            outputs = equation(eqn, read(eqn.invars, env, literal))
+            env.update(zip(eqn.outvars, outputs, strict=True))
+
+
+def read(
+    atoms: Sequence[Any],
+    env: Mapping[Any, Any],
+    literal: Callable[[Any], Any] = lambda x: x,
+) -> list[Any]:
+    """Return the values of variables and literals."""
+    return [literal(a.val) if isinstance(a, Literal) else env[a] for a in atoms]
 
 
 def rebuild(
@@ -120,9 +136,13 @@ def apply(equation: Any, *xs: Any) -> list[Any]:
 def as_traced(equation: Any) -> Iterator[Callable[..., Any]]:
     """Yield a function that runs an equation in the context where it was traced."""
     params = equation.primitive.get_bind_params(equation.params)
-    names = str(equation.source_info.name_stack)
-    with jax.named_scope(names), equation.ctx.manager:
+    with in_scope_of(equation), equation.ctx.manager:
         yield functools.partial(equation.primitive.bind, **params)
+
+
+def in_scope_of(equation: Any) -> contextlib.AbstractContextManager:
+    """Give new operations the names of an equation, which ``wire.count`` reads."""
+    return jax.named_scope(str(equation.source_info.name_stack))
 
 
 def as_result(x: Any) -> Any:

@@ -1,12 +1,12 @@
 """The sizes of the arrays that a function computes, and its work."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import jax
 
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 
 # What other results cost on a CPU, in multiply-adds of a matrix product.
 _OF_ELEMENT = 2
@@ -20,14 +20,39 @@ def largest_array(fn: Callable[..., Any], *args: Any) -> int:
     >>> largest_array(lambda x: jnp.outer(x, x).sum(), jnp.ones(10, jnp.float32))
     400
     """
-    types = (
-        var.aval
+    variables = (
+        var
         for outer in jax.make_jaxpr(fn)(*args).eqns
         for eqn in (outer, *forms.equations_in(outer))
         for var in eqn.outvars
     )
-    arrays: list[Any] = [x for x in types if hasattr(x, "dtype")]
-    return max((x.size * x.dtype.itemsize for x in arrays), default=0)
+    return max(map(of_variable, variables), default=0)
+
+
+def of_variable(var: Any) -> int:
+    """Return the bytes of a variable; 0 if it is no array."""
+    aval = var.aval
+    return aval.size * aval.dtype.itemsize if hasattr(aval, "dtype") else 0
+
+
+def of_products(equations: Iterable[Any]) -> int:
+    """Add up the bytes of the results of all products, in all steps of a scan.
+
+    Of several branches the largest counts, and any other loop counts once.
+
+    >>> import jax.numpy as jnp
+    >>> of_products(jax.make_jaxpr(lambda x: jnp.tanh(x @ x))(jnp.ones((5, 5))).eqns)
+    100
+    """
+    total = 0
+    for eqn in equations:
+        form = forms.nested(eqn)
+        if isinstance(form, forms.Known):
+            each = [of_products(body.jaxpr.eqns) for body in form.bodies]
+            total += max(each) * (form.length if isinstance(form, forms.Scan) else 1)
+        elif eqn.primitive.name in kinds.CONTRACTIONS:
+            total += sum(map(of_variable, eqn.outvars))
+    return total
 
 
 def operations_in_loop(jaxpr: Any) -> float:

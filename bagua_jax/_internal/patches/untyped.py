@@ -10,10 +10,10 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Primitive
 from jax.interpreters import batching, mlir
 
 from bagua_jax._internal import replication
+from bagua_jax._internal.jaxprs import kinds
 
 
 def untyped(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -49,7 +49,7 @@ def retype(x: Any, axes: frozenset[str]) -> Any:
 
 
 # It has no derivative, because JAX would choose collectives by the wrong types.
-_retype_p = Primitive("retype")
+_retype_p = kinds.OwnPrimitive("retype")
 _retype_p.def_impl(lambda x, axes: x)
 _retype_p.def_abstract_eval(replication.with_varying_axes)
 mlir.register_lowering(_retype_p, lambda _, x, axes: [x])

@@ -17,7 +17,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
-from jax.extend.core import Primitive
 from jax.extend.mlir import ir
 from jax.extend.mlir.dialects import sdy, stablehlo
 from jax.interpreters import ad, batching, mlir
@@ -82,7 +81,7 @@ def _has_dimensions(x: Any) -> bool:
 
 
 # It returns its inputs: an array, and perhaps the one that it is sharded like.
-_barrier_p = Primitive(kinds.BARRIER)
+_barrier_p = kinds.OwnPrimitive(kinds.BARRIER)
 _barrier_p.multiple_results = True
 _barrier_p.def_impl(lambda *xs, direction: xs)
 _barrier_p.def_abstract_eval(lambda *xs, direction: xs)

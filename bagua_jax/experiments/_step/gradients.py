@@ -15,6 +15,7 @@ from bagua_jax.experiments._step import float64
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.primitives import AxisName
+from bagua_jax.training._per_worker import simulating
 
 _LOSS_STREAM = 0x6C6F7373  # separates the keys of the loss from the key of `init`
 
@@ -176,7 +177,11 @@ def _loss_and_state(task: Task, params: Any, batch: Any, model: Any, key: Any) -
     rows = _one_by_one(batch)
     rows = jax.tree.map(lambda x: x[places], rows) if task.weight else rows
     keys = None if key is None else jax.random.split(key, len(weights))
-    each = jax.vmap(lambda row, key: task.loss_and_state(params, row, None, key)[0])
+
+    def loss_of(row, key):
+        return task.loss_and_state(params, row, None, key)[0]
+
+    each = simulating.vmap_with_kernels(loss_of, (0, 0), 0, {None: len(weights)})
     return jnp.sum(weights * precision.wide(each(rows, keys))) / weights.sum(), None
 
 

@@ -38,9 +38,8 @@ from bagua_jax.experiments._step.scalars import with_inputs as with_inputs
 from bagua_jax.experiments._step.sharing import Grid
 from bagua_jax.experiments._step.step import Turn
 from bagua_jax.experiments.tasks import Task
+from bagua_jax.training._per_worker import simulating
 
-_MAX_PARAMETERS = 10_000
-"""Maximum number of parameters of a model whose runs are batched."""
 _MAX_STEP_FLOPS = 1e7
 """FLOPs per step above which batching runs gives no speedup on a CPU."""
 _MAX_RUN_FLOPS = 4e11
@@ -61,11 +60,12 @@ def cannot_batch_reason(run: Run, task: Task) -> str:
         return f"a run has {run.workers:,} workers"
     like = jax.eval_shape(task.init, jax.random.key(0))
     size = sum(math.prod(x.shape) for x in jax.tree.leaves(like))
-    if size > _MAX_PARAMETERS:
-        return f"a model of {size:,} parameters is no faster in a batch of runs"
     # Ignore errors in the task here: they are reported when the run is trained.
     with contextlib.suppress(Exception):
-        work = flops(run, task) if jax.default_backend() == "cpu" else 0
+        traced = _traced_gradient(run, task)
+        if reason := simulating.why_runs_take_turns(traced.jaxpr, size, _MAX_WORKERS):
+            return reason
+        work = _flops(run, traced) if jax.default_backend() == "cpu" else 0
         if work > max(_MAX_STEP_FLOPS, _MAX_RUN_FLOPS / run.steps):
             return (
                 f"{run.steps:,} steps of {work / 1e6:,.0f} MFLOP are no faster in "
@@ -76,6 +76,16 @@ def cannot_batch_reason(run: Run, task: Task) -> str:
 
 def flops(run: Run, task: Task) -> float:
     """Return XLA's estimate of the FLOPs of a step's gradients, or 0 if unknown."""
+    return _flops(run, _traced_gradient(run, task))
+
+
+def _flops(run: Run, gradient: jax.stages.Traced) -> float:
+    cost = gradient.lower().cost_analysis() or {}
+    return run.taking * run.accumulate * cost.get("flops", 0.0)
+
+
+def _traced_gradient(run: Run, task: Task) -> jax.stages.Traced:
+    """Trace one worker's gradient of one batch."""
     params = jax.eval_shape(task.init, jax.random.key(0))
     data = data_of(run, task)
     size = feed(run, data).batch_size // run.accumulate
@@ -85,10 +95,8 @@ def flops(run: Run, task: Task) -> float:
         ),
         data.train,
     )
-    one_batch = dataclasses.replace(run, accumulate=1, compute="float32")
-    step = jax.jit(gradient(one_batch, task, jax.value_and_grad))
-    cost = step.lower(params, batch).cost_analysis() or {}
-    return run.taking * run.accumulate * cost.get("flops", 0.0)
+    one_batch = dataclasses.replace(run, accumulate=1)
+    return jax.jit(gradient(one_batch, task, jax.value_and_grad)).trace(params, batch)
 
 
 def batches(runs: Sequence[Run]) -> Iterator[Sequence[Run]]:

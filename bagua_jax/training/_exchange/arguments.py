@@ -14,7 +14,6 @@ from typing import Any
 import jax
 import numpy as np
 from jax.core import Tracer
-from jax.extend.core import Primitive
 from jax.extend.mlir import ir
 from jax.interpreters import ad, batching, mlir
 from jax.sharding import PartitionSpec as P
@@ -29,7 +28,7 @@ _Judge = Callable[[int, Layout], str | None]
 _REPEATED = 0.15  # of the parameters' bytes; the devices of a worker may repeat as many
 _IF_SHARDED = " If these parameters are sharded too, pass shardings= or use sharded()."
 
-_expect_p = Primitive(kinds.EXPECTATION)
+_expect_p = kinds.OwnPrimitive(kinds.EXPECTATION)
 _expect_p.multiple_results = True
 _expect_p.def_impl(lambda *xs, check: xs)
 _expect_p.def_abstract_eval(lambda *xs, check: xs)

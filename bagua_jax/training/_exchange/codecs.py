@@ -26,6 +26,7 @@ from bagua_jax.training._exchange.grid import Grid, Rows
 from bagua_jax.training._exchange.pipeline import messages
 from bagua_jax.training._exchange.values import Terms
 from bagua_jax.training._exchange.weights import Weight
+from bagua_jax.wire._simulated import SIMULATED
 
 SCOPE = "bagua_exchange"
 """The name of the scope around our collectives, in profiles and in the HLO."""
@@ -401,7 +402,9 @@ def _on_workers(
         x = x[tuple(slice(None) if axis in owners else 0 for axis in grid.axes)]
         return x.reshape(*x.shape[: len(owners)], *x.shape[2 * len(owners) :])
 
-    return list(map(assemble, simulated(), outs)), *jnp.zeros(2)
+    with jax.named_scope(SIMULATED):
+        results = simulated()
+    return list(map(assemble, results, outs)), *jnp.zeros(2)
 
 
 def groups_of(sizes: Sequence[int], limit: float) -> list[slice]:

@@ -24,7 +24,7 @@ from jax.extend.core import (
 from jax.interpreters import ad, batching, mlir, partial_eval
 
 from bagua_jax._internal import jaxprs, unused_arrays, warning
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 
 Communicate = Callable[[Sequence[int], list, list], tuple]
 """``(places, arrays, gates) -> (results, *tokens)``, with one result for each array.
@@ -43,7 +43,7 @@ def marker(name: str) -> Primitive:
     def pairs(xs, others, dropped=0, **_):
         return xs[dropped:], others[dropped:]
 
-    primitive = Primitive(name)
+    primitive = kinds.OwnPrimitive(name)
     primitive.multiple_results = True
     primitive.def_impl(passed)
     primitive.def_abstract_eval(passed)
@@ -174,7 +174,7 @@ def _zeros(*, types: tuple) -> list[np.ndarray]:
     return [np.zeros(like.shape, like.dtype) for like in types]
 
 
-_zeros_p = Primitive("tokens_of_nothing")
+_zeros_p = kinds.OwnPrimitive("tokens_of_nothing")
 _zeros_p.multiple_results = True
 _zeros_p.def_impl(_zeros)
 _zeros_p.def_abstract_eval(

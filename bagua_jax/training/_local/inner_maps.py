@@ -17,6 +17,7 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.primitives import collectives
 from bagua_jax.training._local.arrays import placing
+from bagua_jax.training._per_worker import simulating
 
 _GATHERS = ("all_gather", "all_gather_invariant")
 _Cut = tuple[int, int] | None  # the dimension and the blocks for `placing.split`
@@ -36,7 +37,9 @@ class _Vmap(NamedTuple):
 
     def call(self, body: Callable[[list], list], xs: list) -> list:
         axes = ([0 if cut else None for cut in self.inputs],)
-        outputs = jax.vmap(body, axes, axis_name=self.name, axis_size=self.size)(xs)
+        outputs = simulating.vmap_with_kernels(body, axes, 0, {self.name: self.size})(
+            xs
+        )
         return [
             x if cut else x[0] for x, cut in zip(outputs, self.outputs, strict=True)
         ]

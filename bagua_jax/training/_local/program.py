@@ -18,7 +18,7 @@ from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.endings import NO_TAPE
 from bagua_jax.training._local.state.layout import Arrays, Layout
 from bagua_jax.training._local.worker import Worker
-from bagua_jax.training._per_worker import convolutions
+from bagua_jax.training._per_worker import simulating
 
 
 class Program:
@@ -151,8 +151,7 @@ class Program:
         layout, old = self._layout, args[: len(self._layout.stacked)]
         groups = not_finite.groups(layout.stacked, layout.params.indices, layout.ties)
         tape = not_finite.tape_for(old, groups) if self._undoes else NO_TAPE
-        is_vmapped = layout.workers.mesh is None
-        worker = Worker(self._flow, index, is_vmapped, tape=tape)
+        worker = Worker(self._flow, index, tape=tape)
         outputs = list(
             map(jnp.asarray, worker.run(self._jaxpr, args, self._found.inputs))
         )
@@ -173,8 +172,9 @@ class Program:
             in_axes, out_axes = (
                 [0 if yes else None for yes in f] for f in (takes, gives)
             )
-            mapped = jax.vmap(run, tuple(in_axes), out_axes)
-            return convolutions.looped(mapped, workers.shape[0])(*args)
+            return simulating.vmap(run, in_axes, out_axes, {None: workers.shape[0]})(
+                *args
+            )
 
         # Not vmap: XLA partitions some batched operations wrongly, or with collectives.
         def on_devices(*args):

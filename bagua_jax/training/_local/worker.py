@@ -26,7 +26,6 @@ from bagua_jax.training._local.checks import forks
 from bagua_jax.training._local.endings import NO_TAPE, Tape
 from bagua_jax.training._per_worker import meshes
 
-_WITHOUT_VMAP_RULE = ("ragged_dot_general", "custom_partitioning")
 _ON_TAPE = kinds.ELEMENTWISE | {"broadcast_in_dim"}
 
 
@@ -36,7 +35,6 @@ class Worker:
 
     flow: Flow
     index: jax.Array  # [] int32
-    is_vmapped: bool
     # Inside a shard_map of the step: the name of the vmap that replaces a mesh axis.
     vmaps: Mapping[str, str] = dataclasses.field(default_factory=dict)
     tape: Tape = NO_TAPE  # gets the operations outside of loops and branches
@@ -81,14 +79,7 @@ class Worker:
             return [lookups.run(eqn, xs, params)]
         if name in _ON_TAPE and not eqn.primitive.multiple_results:
             return [self.tape.run(eqn.primitive.bind, *xs, **params)]
-
-        def bind(*xs):
-            return eqn.primitive.bind(*xs, **params)
-
-        needs_loop = self.is_vmapped and name in _WITHOUT_VMAP_RULE
-        outputs = (jax.custom_batching.sequential_vmap(bind) if needs_loop else bind)(
-            *xs
-        )
+        outputs = eqn.primitive.bind(*xs, **params)
         return outputs if eqn.primitive.multiple_results else [outputs]
 
     def _constrain(self, x: Any, sharding: Any) -> Any:
@@ -113,8 +104,7 @@ class Worker:
             return outputs
 
         def run_shard(index, vmaps, xs):
-            is_vmapped = self.is_vmapped or bool(vmaps)
-            inside = Worker(self.flow, index, is_vmapped, {**self.vmaps, **vmaps})
+            inside = Worker(self.flow, index, {**self.vmaps, **vmaps})
             return inside.run(form.bodies[0], xs, marks)
 
         match form:

@@ -20,7 +20,7 @@ from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.patches import nested_maps
 from bagua_jax._internal.workarounds.fusion import are_buckets_ordered
 from bagua_jax.primitives import _packed, on_nodes, varying_axes, worker_local
-from bagua_jax.training._per_worker import convolutions, meshes
+from bagua_jax.training._per_worker import meshes, simulating
 from bagua_jax.training._per_worker.specs import (
     BATCH,
     batch_axis,
@@ -28,6 +28,7 @@ from bagua_jax.training._per_worker.specs import (
     mesh_spec,
     shape_of,
 )
+from bagua_jax.wire._simulated import SIMULATED
 
 
 class Traced(NamedTuple):
@@ -305,8 +306,7 @@ def _run_vmap(
     out_axes = jax.tree.map(
         lambda spec: None if spec == P() else 0, out_specs, is_leaf=is_spec
     )
-    for axis, size in reversed(sizes.items()):
-        mapped = jax.vmap(mapped, in_axes, out_axes, axis_name=axis, axis_size=size)
-    mapped = convolutions.looped(mapped, n)
-    out = mapped(*map(split, jax.tree.leaves(args), specs))
+    scope = SIMULATED if workers.mesh is None and n > 1 else ""
+    run = simulating.vmap(mapped, in_axes, out_axes, sizes, scope=scope)
+    out = run(*map(split, jax.tree.leaves(args), specs))
     return jax.tree.map(join, out, out_specs)

@@ -4,6 +4,7 @@ import jax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import processes
+from bagua_jax._internal.system.memory import memory_bytes
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._step import devices
 from bagua_jax.experiments._step.federated import dealing, old_models, store
@@ -11,7 +12,6 @@ from bagua_jax.experiments._step.federated.parts import size_of
 from bagua_jax.experiments._step.federated.roles import Role, Roles
 from bagua_jax.experiments._step.federated.round import Round
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.tasks._memory import memory_bytes
 
 
 def cohort_bytes(roles: Roles, functions: Round | None) -> int:

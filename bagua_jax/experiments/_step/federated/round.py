@@ -34,7 +34,7 @@ from bagua_jax.experiments._step.needs import AXIS, needs_of
 from bagua_jax.experiments._step.sharing import Grid, Numbers
 from bagua_jax.experiments._step.step import Inputs
 from bagua_jax.experiments.tasks import Task
-from bagua_jax.training._per_worker import convolutions
+from bagua_jax.training._per_worker import convolutions, simulating
 
 
 class Progress(NamedTuple):
@@ -231,7 +231,7 @@ class Round:
             call = Call(
                 updates, algorithm, state.params, facts, number, steps - 1, steps
             )
-            fns = self._gradient_fns(handover.samples, facts, is_mapped=True)
+            fns = self._gradient_fns(handover.samples, facts)
             result = self._method.together(call, fns)
             opt_state = self._chain.join(optimizer, result.state)
             state = state._replace(params=result.params, opt_state=opt_state)
@@ -249,30 +249,26 @@ class Round:
                     return rows
             return old
 
-        cohort, numbers, unequal = jax.vmap(last_step, axis_name=AXIS)(
-            handovers, facts, steps
-        )
+        cohort, numbers, unequal = simulating.vmap(
+            last_step, (0, 0, 0), 0, {AXIS: len(steps)}
+        )(handovers, facts, steps)
         new = _with_task_key(roles.map(of_server, server, cohort), server, 1)
         return Outcome(new, roles.having(Role.CLIENT, cohort), numbers, unequal[0])
 
-    def _gradient(self, parts: int, *, is_mapped: bool = False) -> Callable[..., Tree]:
+    def _gradient(self, parts: int) -> Callable[..., Tree]:
         """Return ``(params, batch, task state, client) -> loss, grads, task state``."""
         gradient = gradients.stateful_gradient(
             self._run, self._task, jax.value_and_grad, parts=parts
         )
-        if parts > 1 or is_mapped:  # convolutions are slow in a loop
-            gradient = convolutions.looped(gradient, 1)
-        # One client after the other, so that only one's activations are in memory.
-        return jax.custom_batching.sequential_vmap(gradient) if is_mapped else gradient
+        # Convolutions are slow in a loop.
+        return convolutions.looped(gradient, 1) if parts > 1 else gradient
 
-    def _gradient_fns(
-        self, samples: Samples | None, facts: ClientFacts, *, is_mapped: bool = False
-    ) -> GradientFns:
+    def _gradient_fns(self, samples: Samples | None, facts: ClientFacts) -> GradientFns:
         if samples is None:  # the step may name them, but does not call them
             return STAND_INS
 
         def on(rows: Tree, parts: int) -> Callable[[optax.Params], optax.Updates]:
-            gradient = self._gradient(parts, is_mapped=is_mapped)
+            gradient = self._gradient(parts)
             return lambda x: self._chain.prepare(
                 gradient(true_model(x, facts), rows, samples.task, facts.id)[1]
             )

@@ -9,6 +9,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from bagua_jax._internal.text.escapes import unquote
+from bagua_jax.wire import _simulated
 from bagua_jax.wire.base import (
     PAIRWISE,
     RING,
@@ -53,7 +54,8 @@ def count(
 
     Raises:
         ValueError: if a loop with collectives has an unknown length, if branches send
-            different amounts and have no shares, or if the text is not understood.
+            different amounts and have no shares, or if the text is not understood; or
+            if the workers are simulated, so that the program does not show their bytes.
 
     Example:
         >>> text = '''HloModule step, replica_count=4
@@ -68,6 +70,7 @@ def count(
     """
     compiled = getattr(compiled, "compiled", compiled)  # the wrapper of Equinox
     text = compiled.as_text() if hasattr(compiled, "as_text") else str(compiled)
+    _simulated.refuse("wire.count", text or "")
     weights = Weights("wire.count", branch_shares, trip_counts)
     found = _weighted_collectives(_parse_module(text or ""), weights)
     weights.require_known_names()

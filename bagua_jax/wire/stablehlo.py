@@ -12,6 +12,7 @@ import numpy as np
 from jax.extend.mlir import ir
 from jax.interpreters.mlir import make_ir_context
 
+from bagua_jax.wire import _simulated
 from bagua_jax.wire.base import (
     PAIRWISE,
     RING,
@@ -63,8 +64,12 @@ def intended(
         >>> intended(lowered).by_kind()
         {'all-reduce': (1.0, 3968.75)}
     """
-    program = _Visitor(_to_mlir(lowered), Weights(_CALLER, branch_shares, trip_counts))
-    return program.count()
+    module = _to_mlir(lowered)
+    count = _Visitor(module, Weights(_CALLER, branch_shares, trip_counts)).count()
+    if not count.collectives:  # the text of a program for many workers is long
+        text = module.operation.get_asm(enable_debug_info=True, large_elements_limit=8)
+        _simulated.refuse(_CALLER, text)
+    return count
 
 
 _CALLER = "wire.intended"

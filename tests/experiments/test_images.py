@@ -17,7 +17,12 @@ from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import cli, tasks
 from bagua_jax.experiments._config import ConfigError
 from bagua_jax.experiments._setup import catalog, optimizers
-from bagua_jax.experiments.tasks import _image_files, _image_models, _images, _memory
+from bagua_jax.experiments.tasks import (
+    _image_arrays,
+    _image_files,
+    _image_models,
+    _images,
+)
 
 pytestmark = pytest.mark.quick
 
@@ -165,7 +170,7 @@ def test_doubtful_channels_are_asked_for(tmp_path):
 @pytest.mark.parametrize("name", FORMATS)
 def test_a_file_beyond_the_memory_is_refused_with_its_size(tmp_path, monkeypatch, name):
     FORMATS[name](tmp_path)
-    monkeypatch.setattr(_memory, "memory_bytes", lambda: 2**29)
+    monkeypatch.setattr(_image_arrays, "memory_bytes", lambda: 2**29)
     with pytest.raises(ConfigError, match=r"needs \S+ GiB of memory.*has 0.5 GiB"):
         _image_files.read(tmp_path)
 

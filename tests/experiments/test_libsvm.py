@@ -306,7 +306,7 @@ def test_a_sparse_file_trains_at_the_rate_of_a_formula(lab, monkeypatch, where):
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress, bz2.compress, lzma.compress])
 def test_too_large_a_file_is_refused_from_its_beginning(load, monkeypatch, pack):
-    monkeypatch.setattr(_libsvm._memory, "memory_bytes", lambda: 2 * 10**6)
+    monkeypatch.setattr(_libsvm, "memory_bytes", lambda: 2 * 10**6)
     monkeypatch.setattr(_libsvm_file, "_BLOCK_BYTES", 2**14)
     monkeypatch.setattr(_libsvm_file, "_SAMPLE_BYTES", 2**16)
     part = pack(text(*problem(1000)))  # 100 kB of text

@@ -112,7 +112,11 @@ def is_password(name: str, value: Any) -> bool:
         return False
     words = re.sub(r"(?<=[a-z\d])(?=[A-Z])|\W", "_", name).lower().strip("_")
     is_folder = words == "pwd" and text.startswith("/")
-    if is_folder or text.lower() in ("none", "null", "true", "false"):
+    if (
+        is_folder
+        or words.endswith("_files")
+        or text.lower() in ("none", "null", "true", "false")
+    ):
         return False
     if words.endswith("token") and text.startswith(("<", "[")):  # of a tokenizer
         return False

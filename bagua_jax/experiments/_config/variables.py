@@ -35,6 +35,7 @@ from bagua_jax.experiments._config.strict_yaml import (
 from bagua_jax.experiments.config.messages import ConfigError
 
 _PATHS = "path", "test", "text", "output", "resume_from", "start_from"
+_PATHS += "token_files", "test_files"
 _NAMES_OR_PATHS = "topology", "link", "network", "tokenizer"
 # The runner reads these itself, also for the user's own function.
 _READ_BY_US = (

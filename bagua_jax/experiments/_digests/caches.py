@@ -64,7 +64,7 @@ class Command:
     # _setup
     tasks: dict = _cache()
     datasets: dict = _cache()
-    steps_per_epoch: dict = _cache()
+    epoch_lengths: dict = _cache()
     problem_constants: dict = _cache()
     reweighted_tests: dict = _cache()
 

@@ -7,7 +7,7 @@ import hashlib
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from bagua_jax._internal.system.own_code import is_own_file
@@ -17,6 +17,9 @@ Digests = dict[str, str]
 
 _MAX_HASHED_BYTES = 2**30
 _BLOCK_BYTES = 2**20
+_MAX_UNSKIMMED_BYTES = 2**26  # of all files of one call of `skim`
+_SKIMMED = "skimmed-"  # begins the digest of such a file
+_SKIMMED_BLOCKS = 4
 _CLOCK_TICK_S = 0.02  # the times of files come from a coarser clock
 
 
@@ -57,9 +60,37 @@ def of_file(path: str) -> str:
         return "unreadable"
 
 
-def is_sampled(path: str) -> bool:
-    """Return whether :func:`of_file` reads only parts of a file."""
-    return os.path.isfile(path) and os.path.getsize(path) > _MAX_HASHED_BYTES
+def is_sampled(path: str, digest: str = "") -> bool:
+    """Return whether a file's digest is of some parts only."""
+    return os.path.isfile(path) and (
+        digest.startswith(_SKIMMED) or os.path.getsize(path) > _MAX_HASHED_BYTES
+    )
+
+
+def skim(paths: Sequence[str]) -> None:
+    """Give the watched code's files digests that take no time, if they are large.
+
+    Call it before they are opened. Their sizes, a few blocks, and their times of change
+    then stand for them.
+    """
+    if _watches and sum(map(os.path.getsize, paths)) > _MAX_UNSKIMMED_BYTES:
+        _watches[-1].read |= {os.path.abspath(x): _skimmed(x) for x in paths}
+
+
+def is_of_file(digest: str, path: str) -> bool:
+    """Return whether a file has a digest of :func:`of_file` or of :func:`skim`."""
+    return digest == (_skimmed if digest.startswith(_SKIMMED) else of_file)(path)
+
+
+def _skimmed(path: str) -> str:
+    size = os.path.getsize(path)
+    digest = hashlib.sha256(str(size).encode())
+    block = 2**12
+    with open(path, "rb") as file:
+        for k in range(_SKIMMED_BLOCKS):
+            file.seek(max(0, size - block) * k // (_SKIMMED_BLOCKS - 1))
+            digest.update(file.read(block))
+    return _SKIMMED + digest.hexdigest()[:16]
 
 
 @functools.cache
@@ -88,7 +119,8 @@ def watching() -> Iterator[Files]:
         yield files
     finally:
         _watches.pop()
-    files.read = {x: of_file(x) for x in sorted(files.read) if is_own_file(x)}
+    own = sorted(filter(is_own_file, files.read))
+    files.read = {x: files.read[x] or of_file(x) for x in own}
     files.written = {*filter(is_own_file, files.written)}
 
 
@@ -109,7 +141,7 @@ def _note_open(event: str, args: tuple[Any, ...]) -> None:
     if is_renamed or args[2] & (os.O_WRONLY | os.O_CREAT):
         _watches[-1].written.add(path)
     else:
-        _watches[-1].read[path] = ""
+        _watches[-1].read.setdefault(path, "")
 
 
 def _is_library_at_work() -> bool:

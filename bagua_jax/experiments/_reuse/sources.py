@@ -206,11 +206,12 @@ def current_times(run: Run, task: Task) -> Times:
     """Return when the large files of a run were last written."""
     files = files_of(run, task)
     _, data = named(run.identity)
-    return _times_of((data | files.read).keys() - files.written)
+    read = data | files.read
+    return _times_of({k: x for k, x in read.items() if k not in files.written})
 
 
-def _times_of(paths: Iterable[str]) -> Times:
-    large = sorted(filter(_digests.is_sampled, paths))
+def _times_of(digests: Digests) -> Times:
+    large = sorted(k for k, x in digests.items() if _digests.is_sampled(k, x))
     return {relative(path): os.path.getmtime(path) for path in large}
 
 
@@ -227,7 +228,9 @@ def touched(run: Run, begun: Origin | None, now: Times | None = None) -> frozens
         now: today's times; by default those of its files that are found from here.
     """
     then = _stored_times(run)
-    now = _times_of({*then, *(stored(run) or ())}) if now is None else now
+    now = (
+        _times_of(dict.fromkeys(then, "") | (stored(run) or {})) if now is None else now
+    )
     now = {k: x for k, x in now.items() if not (begun and k in begun.caches)}
     if then:  # a file that was moved has kept its time
         return frozenset(k for k, x in now.items() if x not in then.values())
@@ -316,7 +319,7 @@ def _has_digest(path: str, digest: str) -> bool:
         with contextlib.suppress(OSError):
             if _code.parse(path, Path(path).read_bytes()).has_digest(digest):
                 return True
-    return digest == _digests.of_file(os.path.abspath(path))
+    return _digests.is_of_file(digest, os.path.abspath(path))
 
 
 def edited(digests: Digests) -> list[str]:

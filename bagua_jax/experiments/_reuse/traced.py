@@ -63,7 +63,9 @@ def of(run: Run, task: Task, data: Data, arrays: Exact | None = None) -> Trace:
         )
     arrays = arrays or _fingerprint.exact(data)
     feed = source.feed
-    order = np.concatenate(feed.members), feed.sizes, feed.indices(0, [0])
+    # The first samples tell a range, which may have millions.
+    members = [x[:2] if isinstance(x, range) else x for x in feed.members]
+    order = np.concatenate(members), feed.sizes, feed.indices(0, [0])
     partition = [*map(digests.of_array, order)]
     kind = jax.local_devices()[0].device_kind
     has_loader = arrays.is_lazy and names.is_own(run.task)

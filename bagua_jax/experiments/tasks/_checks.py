@@ -18,6 +18,7 @@ from bagua_jax.experiments.config.messages import (
     RunError,
     describe_exception,
 )
+from bagua_jax.experiments.tasks import _streams
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
 
@@ -103,7 +104,7 @@ def refuse_statistics(params: Any) -> None:
 
 def check_data(task: Task, data: Any) -> None:
     """Check the result of ``task.data``; errors are as in ``tasks.data_of``."""
-    if not isinstance(data, Data):
+    if not isinstance(data, Data) or isinstance(data.labels, _streams.Labels):
         return
     labels = np.asarray(data.labels)
     for path, x in jax.tree.leaves_with_path(data.train):

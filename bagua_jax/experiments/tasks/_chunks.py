@@ -9,20 +9,22 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal.jaxprs import sizes
+from bagua_jax._internal.system import target
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.training._per_worker import convolutions
 from bagua_jax.training._rows.samples import dependence
 
 _MAX_BYTES = 64 * 2**20  # of one array; a layer of ResNet-18 for 256 CIFAR images
+_MAX_BYTES_ON_ACCELERATORS = 512 * 2**20  # smaller chunks would leave them idle
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Chunks:
     """How a task's ``evaluate`` passes its test set through the model.
 
-    The test set is one chunk if the model then computes no array above 64 MiB, or if
-    a sample's result may depend on the other samples.
+    The test set is one chunk if the model then computes no array above 64 MiB (512 MiB
+    on an accelerator), or if a sample's result may depend on the other samples.
 
     Attributes:
         samples: upper limit on the size of a chunk, if the test set is split.
@@ -36,7 +38,9 @@ class Chunks:
     def results(self, compute: Callable[[Any], Any], test: Any) -> Any:
         """Return ``compute(test)``, a tree of arrays with an axis of samples."""
         count = len(jax.tree.leaves(test)[0])
-        fit = max(1, count * _MAX_BYTES // max(1, sizes.largest_array(compute, test)))
+        device = target.current()
+        most = _MAX_BYTES if device.is_cpu else _MAX_BYTES_ON_ACCELERATORS
+        fit = max(1, count * most // max(1, sizes.largest_array(compute, test)))
         if fit >= count:
             return compute(test)
         size = min(fit, self.samples or fit)

@@ -1,4 +1,4 @@
-"""A decoder-only transformer whose layers are stacked on a leading axis and scanned."""
+"""A decoder-only transformer whose layers are stacked on a leading axis."""
 
 import math
 from collections.abc import Callable
@@ -8,7 +8,14 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from bagua_jax._internal.system import target
+from bagua_jax.experiments.tasks import _attention, _cross_entropy
+
 __all__ = ["GPT", "GPT_1B", "GPT_7B", "recomputed", "scanned"]
+
+_MOST_UNROLLED = 12  # layers; a scan is slower, but compiles only one
+_KEPT_ARRAYS = 20  # like the residual stream, for a layer's backward pass
+_SHARE_OF_MEMORY = 1 / 8  # for them, before layers are recomputed
 
 
 def scanned(layer: Callable[[Any, jax.Array], jax.Array], stacked: Any, x: jax.Array):
@@ -23,11 +30,20 @@ def recomputed(
     return scanned(jax.checkpoint(layer), stacked, x)
 
 
+def unrolled(layer: Callable[[Any, jax.Array], jax.Array], stacked: Any, x: jax.Array):
+    """Apply stacked layers in a loop of Python."""
+    leaves, structure = jax.tree.flatten(stacked)
+    for weights in zip(*map(jnp.unstack, leaves), strict=True):
+        x = layer(structure.unflatten(weights), x)
+    return x
+
+
 class GPT(NamedTuple):
     """Sizes of a decoder-only transformer; its functions are pure.
 
     Each kind of weight matrix is stacked over the layers into one leaf
-    [layers, in, out], so that only one layer is compiled, regardless of the depth.
+    [layers, in, out]. :meth:`loss` and :meth:`token_losses` are tuned for training.
+    :meth:`logits` is the plain form, which plans and benchmarks count.
 
     Attributes:
         vocabulary: number of different tokens.
@@ -35,7 +51,7 @@ class GPT(NamedTuple):
         heads: number of attention heads.
         layers: number of layers; each has attention and an MLP with a hidden
             width of four times ``width``.
-        compute: dtype of activations and matrix products; parameters are float32.
+        compute: dtype of activations and matrix products in :meth:`logits`.
 
     Example:
         >>> small = GPT(vocabulary=64, width=32, heads=4, layers=3)
@@ -95,23 +111,65 @@ class GPT(NamedTuple):
             run: ``run(layer, params["layers"], x)``: :func:`scanned`,
                 :func:`recomputed`, or ``bagua_jax.overlap.scan`` with its options.
         """
-        shape, turns = (
-            tokens.shape,
-            _rope_angles(tokens.shape[1], self.width // self.heads),
-        )
+        cast = self.compute
+        layer = self._layer(tokens.shape, _attention.dense, cast)
+        x = run(layer, params["layers"], params["embed"].astype(cast)[tokens])
+        last = _rms_norm(x, params["norm"]) @ params["unembed"].astype(cast)
+        return last.astype(jnp.float32)
+
+    def loss(self, params: dict[str, Any], tokens: jax.Array) -> jax.Array:
+        """Return the mean loss of rows [B, T + 1]; products use the weights' dtype."""
+        hidden = self._hidden(params, tokens[:, :-1])
+        return _cross_entropy.mean(hidden, params["unembed"], tokens[:, 1:].ravel())
+
+    def token_losses(self, params: dict[str, Any], tokens: jax.Array) -> jax.Array:
+        """Return the terms of :meth:`loss`, [B, T]."""
+        hidden = self._hidden(params, tokens[:, :-1])
+        targets = tokens[:, 1:]
+        losses = _cross_entropy.of_tokens(hidden, params["unembed"], targets.ravel())
+        return losses.reshape(targets.shape)
+
+    def _hidden(self, params: dict[str, Any], tokens: jax.Array) -> jax.Array:
+        """Return the input of the last matrix, [B * T, width].
+
+        With the tokens of all rows along one axis, no gradient needs a transpose.
+        """
+        dtype = params["embed"].dtype
+        # A frequent token's gradient is a long sum, which 16 bits would round away.
+        table = params["embed"].astype(jnp.promote_types(dtype, jnp.float32))
+        x = table[tokens.ravel()].astype(dtype)
+        layer = self._layer(tokens.shape, _attention.causal, dtype)
+        if self._needs_recomputation(tokens.shape, dtype):
+            run = recomputed
+        else:
+            run = unrolled if self.layers <= _MOST_UNROLLED else scanned
+            layer = jax.jit(layer)  # it is traced and differentiated only once
+        return _rms_norm(run(layer, params["layers"], x), params["norm"])
+
+    def _needs_recomputation(self, shape: tuple[int, ...], dtype: Any) -> bool:
+        device = target.current()
+        kept = _KEPT_ARRAYS * self.width * jnp.dtype(dtype).itemsize  # for a token
+        if device.is_cpu:  # it also keeps the scores, of which half are masked
+            kept += self.heads * shape[1] * 4
+        activations = self.layers * math.prod(shape) * kept
+        return activations > _SHARE_OF_MEMORY * device.memory_bytes
+
+    def _layer(
+        self, shape: tuple[int, ...], attend: Callable[..., jax.Array], dtype: Any
+    ) -> Callable[[Any, jax.Array], jax.Array]:
+        """Return a layer for tokens of a shape; its stream is [..., width]."""
+        turns = _rope_angles(shape[1], self.width // self.heads)
 
         def layer(p, x):
-            p = jax.tree.map(lambda w: w.astype(self.compute), p)
+            p = jax.tree.map(lambda w: w.astype(dtype), p)
             parts = jnp.split(_rms_norm(x, p["before"]) @ p["attend"], 3, axis=-1)
             q, k, v = (part.reshape(*shape, self.heads, -1) for part in parts)
-            context = _causal_attention(_apply_rope(q, turns), _apply_rope(k, turns), v)
+            context = attend(_apply_rope(q, turns), _apply_rope(k, turns), v)
             x = x + context.reshape(x.shape) @ p["attended"]
             hidden = jax.nn.gelu(_rms_norm(x, p["between"]) @ p["widen"])
             return x + hidden @ p["narrow"]
 
-        x = run(layer, params["layers"], params["embed"].astype(self.compute)[tokens])
-        last = _rms_norm(x, params["norm"]) @ params["unembed"].astype(self.compute)
-        return last.astype(jnp.float32)
+        return layer
 
 
 GPT_1B = GPT(vocabulary=32_768, width=2048, heads=16, layers=24, compute=jnp.bfloat16)
@@ -121,18 +179,12 @@ GPT_7B = GPT(vocabulary=32_768, width=4096, heads=32, layers=32, compute=jnp.bfl
 """6.7 billion parameters."""
 
 
-def _causal_attention(q: jax.Array, k: jax.Array, v: jax.Array) -> jax.Array:
-    """Compute causal attention; all arguments are [B, T, heads, width]."""
-    scores = jnp.einsum("bqhd,bkhd->bhqk", q, k) / math.sqrt(q.shape[-1])
-    causal_mask = jnp.tril(jnp.ones(scores.shape[-2:], bool))[None, None]
-    scores = jnp.where(causal_mask, scores.astype(jnp.float32), -jnp.inf)
-    return jnp.einsum("bhqk,bkhd->bqhd", jax.nn.softmax(scores).astype(v.dtype), v)
-
-
 def _rms_norm(x: jax.Array, gain: jax.Array) -> jax.Array:
-    wide = x.astype(jnp.float32)
+    wide = x.astype(jnp.promote_types(x.dtype, jnp.float32))
     wide = wide * lax.rsqrt(jnp.mean(wide * wide, axis=-1, keepdims=True) + 1e-6)
-    return wide.astype(x.dtype) * gain.astype(x.dtype)[None, None]
+    return wide.astype(x.dtype) * lax.expand_dims(
+        gain.astype(x.dtype), range(x.ndim - 1)
+    )
 
 
 def _rope_angles(length: int, width: int) -> jax.Array:

@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from bagua_jax.experiments.tasks import _memory
+from bagua_jax._internal.system.memory import memory_bytes
 
 _MAX_BYTES = 16 * 2**30  # of a file, unpacked
 _RESERVE_BYTES = 2**29  # for Python and JAX
@@ -46,7 +46,7 @@ def room_for(size: int) -> Iterator[None]:
 
 def _require_memory(size: int) -> None:
     """Refuse before allocating, because Linux would grant it and kill the process."""
-    if size + _RESERVE_BYTES > (memory := _memory.memory_bytes()):
+    if size + _RESERVE_BYTES > (memory := memory_bytes()):
         raise MemoryError(
             f"it needs {size / 2**30:.3g} GiB of memory next to the program, and this "
             f"machine has {memory / 2**30:.3g} GiB"

@@ -10,6 +10,7 @@ import numpy as np
 
 from bagua_jax._internal import precision
 from bagua_jax._internal.system import extras
+from bagua_jax._internal.system.memory import memory_bytes
 from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import (
@@ -17,7 +18,6 @@ from bagua_jax.experiments.tasks import (
     _libsvm_file,
     _libsvm_losses,
     _libsvm_rows,
-    _memory,
 )
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
@@ -187,7 +187,7 @@ def _read(path: str, test: str) -> _Parts:
         images, digits = read_images("digits")
         features = sparse.csr_matrix(images.reshape(len(digits), -1) / 16.0)
         return [(features, np.where(digits >= 5, 1.0, -1.0))]
-    memory = _memory.memory_bytes()
+    memory = memory_bytes()
     limits = {"max_bytes": memory // 4, "max_values": memory // (12 * _COPIES)}
     try:
         return _libsvm_file.read(*filter(None, (path, test)), **limits)
@@ -222,7 +222,7 @@ def _classes(labels: np.ndarray) -> np.ndarray:
 def _require_memory(path: str, stored: list[Any]) -> None:
     count, dim = sum(x.matrix.shape[0] for x in stored), stored[0].matrix.shape[1]
     needed = _COPIES * sum(x.nbytes for x in stored) + _MODEL_COPIES * 8 * dim
-    if needed > (memory := _memory.memory_bytes()):
+    if needed > (memory := memory_bytes()):
         raise ConfigError(
             f"task: {path} has {count:,} rows of {dim:,} features, for which a run "
             f"needs {needed / 1e9:,.1f} GB, and this machine has {memory / 1e9:,.1f} "

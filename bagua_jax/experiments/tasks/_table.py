@@ -10,6 +10,7 @@ from typing import Literal
 import jax
 import numpy as np
 
+from bagua_jax._internal.system.memory import memory_bytes
 from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.tasks import (
@@ -19,7 +20,6 @@ from bagua_jax.experiments.tasks import (
     _table_columns,
     _table_gaps,
 )
-from bagua_jax.experiments.tasks._memory import memory_bytes
 from bagua_jax.experiments.tasks._table_call import TableCall, written
 from bagua_jax.experiments.tasks._table_columns import Column
 from bagua_jax.experiments.tasks._table_features import Feature, Samples, standardized

@@ -14,6 +14,7 @@ import numpy as np
 from bagua_jax import sampling
 from bagua_jax.experiments._config import sharding as _sharding
 from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.tasks import _streams
 from bagua_jax.sampling import BalancedSampler
 
 __all__ = ["Data", "Shards", "generator", "shard", "stratified_split"]
@@ -105,12 +106,11 @@ def shard(labels: np.ndarray, workers: int, sharding: str, seed: int) -> np.ndar
         >>> labels[shard(labels, 2, "label", seed=0)].tolist()
         [[0, 0], [1, 1]]
     """
-    size = len(labels) // workers
-    if size < 1:
-        raise ConfigError(
-            f"workers: {len(labels)} samples are fewer than {workers} workers. Use "
-            "fewer workers."
-        )
+    size = _shard_size(labels, workers)
+    if _is_stream(labels, sharding):
+        ranges = _streams.members(len(labels), workers, sharding)
+        return np.array([np.arange(x.start, x.stop, x.step) for x in ranges])
+    labels = np.asarray(labels)
     order = generator(seed, "shard").permutation(len(labels))[: size * workers]
     match _sharding.read(sharding):
         case "label", _:
@@ -126,6 +126,19 @@ def shard(labels: np.ndarray, workers: int, sharding: str, seed: int) -> np.ndar
                 "finished run has each client's samples in `run.clients()`."
             )
     return order.reshape(workers, size)
+
+
+def _shard_size(labels: np.ndarray, workers: int) -> int:
+    if len(labels) < workers:
+        raise ConfigError(
+            f"workers: {len(labels)} samples are fewer than {workers} workers. Use "
+            "fewer workers."
+        )
+    return len(labels) // workers
+
+
+def _is_stream(labels: Any, sharding: str) -> bool:
+    return isinstance(labels, _streams.Labels) and sharding in _streams.SHARDINGS
 
 
 def _fair_owners(
@@ -189,16 +202,16 @@ class Shards(NamedTuple):
 
     Attributes:
         train: tree of arrays with N samples along the leading axis.
-        members: [n, m] sample indices of each worker.
+        members: [n, m] sample indices of each worker; ranges for files of tokens.
         batch_size: B, samples per worker and step.
         order: ``epoch -> [n, m]`` sample indices in the order of that epoch.
         first: number of steps that earlier runs have taken; their batches are skipped.
     """
 
     train: Any
-    members: np.ndarray
+    members: Any
     batch_size: int
-    order: Callable[[int], np.ndarray]
+    order: Callable[[int], Any]
     first: int = 0
 
     def indices(self, step: int) -> np.ndarray:
@@ -214,7 +227,7 @@ class Shards(NamedTuple):
             [n, B] sample indices.
         """
         epoch, position = divmod(
-            self.first + step, self.members.shape[1] // self.batch_size
+            self.first + step, len(self.members[0]) // self.batch_size
         )
         start = position * self.batch_size
         return self.order(epoch)[:, start : start + self.batch_size]
@@ -253,9 +266,14 @@ class Shards(NamedTuple):
                 "sharding: balanced needs samples of different lengths, and this "
                 "task's are equal. Use iid, or a task with lengths, such as verses."
             )
-        members = shard(data.labels, workers, "iid" if balanced else sharding, seed)
+        size = _shard_size(data.labels, workers)
         if batch_size == "full":
-            batch_size = int(members.shape[1])
+            batch_size = size
+        if _is_stream(data.labels, sharding) and batch_size < size:
+            ranges = _streams.members(len(data.labels), workers, sharding)
+            order = functools.partial(_streamed_order, seed, ranges)
+            return cls(data.train, ranges, batch_size, functools.lru_cache(2)(order))
+        members = shard(data.labels, workers, "iid" if balanced else sharding, seed)
         if batch_size > members.shape[1]:
             raise ConfigError(
                 f"batch_size: a worker has {members.shape[1]} of {len(data.labels)} "
@@ -284,6 +302,10 @@ def _shuffled_order(seed: int, members: np.ndarray, epoch: int) -> np.ndarray:
     """Draw the order of each worker's samples in an epoch: [workers, samples]."""
     draw = _short_permutations if members.size <= _MAX_SHORT else _permutations
     return np.take_along_axis(members, draw(seed, epoch, *members.shape), axis=1)
+
+
+def _streamed_order(seed: int, members: list[range], epoch: int) -> _streams.Order:
+    return _streams.Order(members, generator(seed, "order", epoch))
 
 
 def _permutations(seed: int, epoch: int, workers: int, size: int) -> np.ndarray:

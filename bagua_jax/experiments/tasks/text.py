@@ -18,6 +18,8 @@ from bagua_jax.experiments.tasks import _chunks
 from bagua_jax.experiments.tasks._corpus import Corpus, read_corpus
 from bagua_jax.experiments.tasks._gpt import GPT, GPT_1B, recomputed
 from bagua_jax.experiments.tasks._networks import Network, dense, layer_norm, shapes_of
+from bagua_jax.experiments.tasks._streams import Labels
+from bagua_jax.experiments.tasks._token_files import Windows, train_and_test
 from bagua_jax.experiments.tasks._tokens import with_tokens
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data, generator
@@ -32,6 +34,9 @@ __all__ = [
     "transformer",
     "verses",
 ]
+
+_TEST_WINDOWS = 512
+_OF_GPT_2 = 50_304  # its 50,257 tokens, filled up to a multiple of 64
 
 
 class Chapter(NamedTuple):
@@ -166,14 +171,25 @@ def language(
     width: int = 192,
     heads: int = 6,
     layers: int = 6,
+    token_files: str = "",
+    test_files: str = "",
+    vocabulary: int = 0,
 ) -> Task:
-    """Predict the next token of custom text with a decoder of any size.
+    """Predict the next token of text, or of files of tokens, with a decoder.
 
     In a config, write ``text: books/*.txt`` next to ``task: language``. The files are
     joined in the order of their names and cut into a thousand sections. The run's seed
     draws one section in twenty for testing. A sample's label is its file, or its
     section if there is only one file. ``evaluate`` reports the loss in nats per token,
     and in bits per byte, which is comparable between tokenizers.
+
+    ``token_files`` are read on demand, so they may have any size. They are the files of
+    nanoGPT (uint16 without a header), of llm.c, or of ``numpy.save``. At most 512
+    evenly spaced windows of the test tokens are evaluated, in nats per token.
+
+    The decoder has rotary positions, RMS norms, and no biases. With ``compute:
+    bfloat16`` it uses cuDNN's attention on NVIDIA's GPUs since the A100. It recomputes
+    its layers in the backward pass if their activations would fill much of the memory.
 
     Args:
         text: a file, a folder with .txt files, or a pattern; the King James Bible if
@@ -184,16 +200,61 @@ def language(
         width: width of the residual stream; a multiple of twice ``heads``.
         heads: number of attention heads.
         layers: number of layers.
+        token_files: instead of ``text``: a file, a folder with .bin or .npy files, or a
+            pattern such as ``data/train_*.bin``.
+        test_files: the same for the test tokens. Without them, the last twentieth of
+            the tokens is held out, but at most 2^24.
+        vocabulary: the number of different tokens in ``token_files``, which do not
+            state it; by default 50,304, which is enough for GPT-2's tokenizer.
     """
     if min(window, heads, layers) < 1 or width < 1 or width % (2 * heads):
         raise ValueError(
             "language: width must be a multiple of twice heads, and all sizes at least "
             f"1; got window={window}, width={width}, heads={heads}, layers={layers}"
         )
-    title, corpus = _load_corpus(text, tokenizer, window)
-    decoder = GPT(corpus.vocabulary, width, heads, layers)
-    title = f"{title}, scanned layers"
-    return _next_token_task(title, corpus, window, decoder.init, decoder.logits)
+    _require_one_source(text, tokenizer, token_files, test_files, vocabulary)
+    if token_files:
+        decoder = GPT(vocabulary or _OF_GPT_2, width, heads, layers)
+        train, test = train_and_test(
+            token_files, test_files, window + 1, decoder.vocabulary
+        )
+        title = token_files
+        data = functools.partial(_data_of_files, train, test)
+        bytes_per_token = None
+    else:
+        title, corpus = _load_corpus(text, tokenizer, window)
+        decoder = GPT(corpus.vocabulary, width, heads, layers)
+        data = functools.partial(_data_of_corpus, corpus, window)
+        bytes_per_token = corpus.bytes_per_token
+
+    def loss(params, batch):
+        return decoder.loss(params, batch["text"].astype(jnp.int32))
+
+    def token_losses(params, batch):
+        return decoder.token_losses(params, batch["text"].astype(jnp.int32))
+
+    return Task(
+        title, decoder.init, loss, data, _mean_of(token_losses, bytes_per_token)
+    )
+
+
+def _require_one_source(
+    text: str, tokenizer: str, token_files: str, test_files: str, vocabulary: int
+) -> None:
+    if token_files and (text or tokenizer):
+        name = "text" if text else "tokenizer"
+        raise ConfigError(
+            f"{name}: cannot be combined with token_files, which are tokenized "
+            "already. Remove one of the two."
+        )
+    if not token_files and (test_files or vocabulary):
+        name = "test_files" if test_files else "vocabulary"
+        raise ConfigError(
+            f"{name}: belongs to token_files, and there are none. Remove it, or write "
+            "token_files=data/*.bin in place of the text."
+        )
+    if not 0 <= vocabulary < 2**31:
+        raise ConfigError(f"vocabulary: must be from 1 to 2^31 - 1, got {vocabulary}.")
 
 
 def kjv_gpt_1b() -> Task:
@@ -288,7 +349,12 @@ def verses() -> Task:
     return Task("King James Bible, verses", init, loss, data, evaluate, weight)
 
 
-def _metrics(nats: jax.Array, bytes_per_token: float = 0) -> dict[str, jax.Array]:
+def _metrics(
+    nats: jax.Array, bytes_per_token: float | None = 0
+) -> dict[str, jax.Array]:
+    """Name a loss; 0 bytes stand for characters, and ``None`` for an unknown size."""
+    if bytes_per_token is None:
+        return {"loss": nats}
     name = "bits_per_byte" if bytes_per_token else "bits_per_character"
     return {"loss": nats, name: nats / math.log(2) / (bytes_per_token or 1)}
 
@@ -331,8 +397,6 @@ def _next_token_task(
     init: Callable[[jax.Array], Any],
     logits: Callable[[Any, jax.Array], jax.Array],
 ) -> Task:
-    num_test = 512
-
     def token_losses(params, batch):
         tokens = batch["text"].astype(jnp.int32)
         return optax.softmax_cross_entropy_with_integer_labels(
@@ -342,27 +406,42 @@ def _next_token_task(
     def loss(params, batch):
         return token_losses(params, batch).mean()
 
-    def data(seed, workers):
-        del workers
-        held_out = _test_indices(corpus.sections, seed)
+    data = functools.partial(_data_of_corpus, corpus, window)
+    return Task(title, init, loss, data, _mean_of(token_losses, corpus.bytes_per_token))
 
-        def windows(numbers):
-            pieces, labels = [], []
-            for number in sorted(numbers):
-                tokens = corpus.sections[number]
-                count = len(tokens) // (window + 1)
-                pieces.append(tokens[: count * (window + 1)].reshape(count, window + 1))
-                labels += [corpus.labels[number]] * count
-            return np.concatenate(pieces), np.array(labels)
 
-        train, labels = windows({*range(len(corpus.sections))} - {*held_out})
-        test, _ = windows(held_out)
-        test = test[np.linspace(0, len(test) - 1, num_test).astype(int)]
-        return with_tokens(Data({"text": train}, labels, {"text": test}), window)
-
-    evaluate = _chunks.Chunked(
+def _mean_of(
+    token_losses: Callable[[Any, Any], jax.Array], bytes_per_token: float | None
+) -> _chunks.Chunked:
+    return _chunks.Chunked(
         token_losses,
-        lambda losses, _: _metrics(losses.mean(), corpus.bytes_per_token),
+        lambda losses, _: _metrics(losses.mean(), bytes_per_token),
         is_independent=True,
     )
-    return Task(title, init, loss, data, evaluate)
+
+
+def _data_of_corpus(corpus: Corpus, window: int, seed: int, workers: int) -> Data:
+    del workers
+    held_out = _test_indices(corpus.sections, seed)
+
+    def windows(numbers):
+        pieces, labels = [], []
+        for number in sorted(numbers):
+            tokens = corpus.sections[number]
+            count = len(tokens) // (window + 1)
+            pieces.append(tokens[: count * (window + 1)].reshape(count, window + 1))
+            labels += [corpus.labels[number]] * count
+        return np.concatenate(pieces), np.array(labels)
+
+    train, labels = windows({*range(len(corpus.sections))} - {*held_out})
+    test, _ = windows(held_out)
+    test = test[np.linspace(0, len(test) - 1, _TEST_WINDOWS).astype(int)]
+    return with_tokens(Data({"text": train}, labels, {"text": test}), window)
+
+
+def _data_of_files(train: Windows, test: Windows, seed: int, workers: int) -> Data:
+    del seed, workers
+    some = np.linspace(0, len(test) - 1, min(len(test), _TEST_WINDOWS)).astype(int)
+    labels: Any = Labels(train.ends)
+    data = Data({"text": train}, labels, {"text": test[some]})
+    return with_tokens(data, train.shape[1] - 1)

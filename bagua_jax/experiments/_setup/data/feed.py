@@ -57,6 +57,12 @@ class Feed(NamedTuple):
         """Whether all clients have equally many samples."""
         return bool(self.sizes.min() == self.sizes.max())
 
+    def of_clients(self) -> np.ndarray:
+        """Return the samples or the tokens that each client has, [n]."""
+        if isinstance(self.tokens, np.ndarray):
+            return np.array([self.tokens[own].sum() for own in self.members])
+        return self.sizes * (self.tokens or 1)
+
     def indices(self, step: int, clients: Any = slice(None)) -> np.ndarray:
         """Return the samples of the step after ``step``: [m, B]."""
         if self.draw is None:
@@ -188,13 +194,18 @@ def _of_equal_shards(run: Conditions, data: Data, order_matters: bool) -> Feed:
     """Feed equal shards, whose epochs skip the samples that fill no batch."""
     shards = Shards.deal(data, run.workers, run.sharding, run.samples, run.seed)
     size, is_balanced = shards.batch_size, run.sharding == "balanced"
-    members, sizes = [*shards.members], np.full(run.workers, shards.members.shape[1])
+    members, sizes = [*shards.members], np.full(run.workers, len(shards.members[0]))
     if size == sizes[0] and not is_balanced:
         if run.samples == "full" or not order_matters:
             return Feed(run, shards.train, members, sizes, size, None)
         shards = Shards.seeded(*shards[:3], run.seed)
     draw: Any = lambda step, clients: shards.indices(step)[clients]  # noqa: E731
-    if run.is_sampled and not is_balanced and sizes.sum() > _MAX_SHARED:
+    is_streamed = isinstance(members[0], range)  # its order is computed on demand
+    if (
+        run.is_sampled
+        and not (is_balanced or is_streamed)
+        and sizes.sum() > _MAX_SHARED
+    ):
         # The same batches, without an order for each absent client.
         draw = _cycling(run, members, size, sizes // size * size)
     return Feed(run, shards.train, members, sizes, size, draw)

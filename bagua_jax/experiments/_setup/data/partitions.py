@@ -47,7 +47,9 @@ def split(run: Conditions, data: Data) -> list[np.ndarray]:
             return _by_class(labels, n, number, run.seed)
         case "shards":
             return _sorted_shards(labels, n, int(number), run.seed)
-    return [*shard(labels, n, "iid" if rule == "balanced" else run.sharding, run.seed)]
+    return [
+        *shard(data.labels, n, "iid" if rule == "balanced" else run.sharding, run.seed)
+    ]
 
 
 def title_of(runs: Sequence[Conditions]) -> str:

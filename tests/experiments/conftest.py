@@ -43,7 +43,7 @@ class Lab:
     def config(self, **changes) -> str:
         path = self.root / "config.yaml"
         fields = SMALL | changes
-        if changes.keys() & {"rounds", "epochs"} and "steps" not in changes:
+        if changes.keys() & {"rounds", "epochs", "tokens"} and "steps" not in changes:
             del fields["steps"]
         if "global_batch_size" in changes:
             del fields["batch_size"]

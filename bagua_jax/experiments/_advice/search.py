@@ -522,7 +522,7 @@ def _run_trials(own: Candidate, steps: int, seeds: int, train: Train) -> list[Fi
     (algorithm,) = own.config.algorithms
     algorithm = dataclasses.replace(algorithm, may_diverge=True)
     changes: dict[str, Any] = {"steps": steps, "eval_every": max(1, steps // 40)}
-    changes |= {"epochs": None, "rounds": None}
+    changes |= {"epochs": None, "tokens": None, "rounds": None}
     changes["where"] = "simulate"
     seed = own.run.seed
     return [

@@ -1,5 +1,6 @@
 """``bagua-jax run``: train the algorithms of a config and compare them."""
 
+import functools
 import shlex
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,7 +30,8 @@ class RunCommand(base.OnConfig):
     Attributes:
         overwrite: Start the runs again, and move their old folders to the folder
             runs/EXPERIMENT/replaced.
-        check: Check the config and all flags, list the run folders, and stop.
+        check: Check the config and all flags, predict the memory of a simulation, list
+            the run folders, and stop.
         network: Also predict the training time on a network: a preset such as 10gbit,
             whose rate is per node, or a file.
         gradient_seconds: Also --compute. Compute time of a step on the predicted
@@ -73,6 +75,7 @@ def execute(command: RunCommand) -> base.Outcome:
     from bagua_jax.experiments._setup.data import inputs, partitions
     from bagua_jax.experiments._step import devices, evaluation, program
     from bagua_jax.experiments._train import checks, progress, train
+    from bagua_jax.experiments.tasks._tokens import tokens_of
     from bagua_jax.processes import _shared_folder
 
     devices.prepare(config)
@@ -108,7 +111,10 @@ def execute(command: RunCommand) -> base.Outcome:
         lambda: questions.require_answers(map(find, runs), **flags), RunError
     )
 
-    console.print(title := headline(config, partitions.title_of(runs)))
+    title = partitions.title_of(runs)
+    if tokens_of(inputs.data_of(runs[0])) is not None:
+        title += f", {inputs.size_of(runs[0]):,} parameters"
+    console.print(title := headline(config, title))
     for note in notes:
         console.print(note, soft_wrap=True)
     if config.sweep:
@@ -212,7 +218,8 @@ def _check_and_list_runs(command: RunCommand) -> int:
         runs = _runs_of(config, noted)
         _secrets.refuse(config)
         if runs:
-            checks.without_training(runs, console.print)
+            say = functools.partial(console.print, soft_wrap=True)
+            checks.without_training(runs, say)
         elif not names.is_own(config.task):
             tasks.load(config.task)
     for run in map(folders.find, runs):

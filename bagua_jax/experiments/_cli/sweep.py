@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -199,7 +200,11 @@ def execute(command: SweepCommand) -> base.Outcome:
         sweep_runs.require_one_metric([of_task[0] for of_task in by_task.values()])
     if command.check:
         for task in by_task:
-            checks.without_training([x for x in runs if x.task == task], console.print)
+            checks.without_training(
+                [x for x in runs if x.task == task],
+                functools.partial(console.print, soft_wrap=True),
+                is_here=command.launcher != "slurm",
+            )
         sweep_runs.print_verdicts(runs, console, **flags)
         return base.Outcome(0)
     if command.report_only:

@@ -86,6 +86,8 @@ class Conditions:
             custom package.module:function. See docs/federated_reference.md.
         steps: Number of optimizer steps.
         epochs: Passes over the training data, instead of `steps`.
+        tokens: Tokens on which all workers together train, such as 2e9, instead of
+            `steps`. The task must be a language task.
         rounds: Number of rounds, instead of `steps`. A round is a worker's steps up to
             an exchange. `eval_every` and `checkpoint_every` then count rounds.
         seconds: Simulated seconds, instead of `steps`. `eval_every` and
@@ -119,6 +121,7 @@ class Conditions:
         seed: Seed of the data split, the shards, the data order and the parameters.
         eval_every: Steps between evaluations. The last step is always evaluated. Unless
             you set it, a short run gets evaluations in between, at least ten in all.
+            If they take long, it gets none, and only the last one tests each worker.
         eval_workers: Whether to test each worker's own model too, if models differ.
             This costs a pass over the test data for each worker.
         checkpoint_every: Steps between checkpoints. Unless you set it, some are left
@@ -157,6 +160,7 @@ class Conditions:
     sharding: str = setting("iid", identifies=True)
     steps: int = setting(Default(200), COUNT, identifies=True)
     epochs: float | None = _later(None, POSITIVE, identifies="if set")
+    tokens: float | None = _later(None, POSITIVE, identifies="if set")
     rounds: int | None = _later(None, COUNT, identifies="if set")
     seconds: float | None = _later(None, POSITIVE, identifies="if set")
     step_seconds: float | str | None = _later(None, identifies="if set")

@@ -34,7 +34,7 @@ _EVALUATIONS = 50  # in a run of so many seconds, by default
 _LEAST_EVALUATIONS = 10  # in any other run, by default
 _SPLITS = 1, 2, 5, 10, 25, 50  # of the default interval, whose steps stay evaluated
 
-LENGTHS = "steps", "epochs", "rounds", "seconds"
+LENGTHS = "steps", "epochs", "tokens", "rounds", "seconds"
 """The fields that can give the length of a run."""
 BATCHES = "batch_size", "global_batch_size"
 """The fields that can give the size of a batch."""

@@ -306,7 +306,7 @@ def _fields_of(config: ExperimentConfig | Run) -> dict[str, Any]:
         is_unset = f.metadata.get("optional") and value == f.default
         if not is_unset:
             raw[f.name] = value
-    if config.rounds or config.epochs or config.seconds:
+    if any(getattr(config, name) for name in LENGTHS[1:]):
         raw.pop("steps", None)
     if config.global_batch_size:
         del raw["batch_size"]

@@ -370,14 +370,24 @@ def _model_of(run: Run) -> optax.Params:
     return model_of(run)
 
 
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether an error says that the host or a device has too little memory."""
+    return isinstance(error, MemoryError) or "RESOURCE_EXHAUSTED" in str(error)
+
+
+def memory_fault(error: Exception, cure: str = "") -> ConfigError:
+    """Explain an error of :func:`is_out_of_memory`, by default with a general cure."""
+    cause = str(error).partition("\n")[0].removeprefix("RESOURCE_EXHAUSTED: ")
+    cure = cure or "Use a smaller model, fewer workers, or a smaller batch_size."
+    return ConfigError(
+        f"the run needs more memory than there is: {cause.rstrip('.')}. {cure}"
+    )
+
+
 def fault(run: Run, error: Exception) -> ConfigError | None:
     """Name the known cause of an error of JAX: the memory, or a custom method."""
-    if isinstance(error, MemoryError) or "RESOURCE_EXHAUSTED" in str(error):
-        cause = str(error).partition("\n")[0].removeprefix("RESOURCE_EXHAUSTED: ")
-        return ConfigError(
-            f"the run needs more memory than there is: {cause.rstrip('.')}. "
-            "Use a smaller model, fewer workers, or a smaller batch_size."
-        )
+    if is_out_of_memory(error):
+        return memory_fault(error)
     found = method_faults.find(endless(run), error, relaxation, lambda: _model_of(run))
     return ConfigError(f"algorithms.{run.label}: {found}") if found else None
 

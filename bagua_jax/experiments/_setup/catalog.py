@@ -152,13 +152,13 @@ def as_stored(algorithm: AlgorithmConfig, config: ExperimentConfig) -> Run:
         config = own_fields.alone(algorithm, config)
         (algorithm,) = config.algorithms
     algorithm = resolve_algorithm(algorithm, config)
-    if config.epochs:
+    if config.epochs or config.tokens:
         from bagua_jax.experiments._setup.data.lengths import (
             steps_of,  # it needs the task
         )
 
         steps = steps_of(config.run(algorithm, config.optimizer))
-        config = dataclasses.replace(config, steps=steps, epochs=None)
+        config = dataclasses.replace(config, steps=steps, epochs=None, tokens=None)
     used = config._optimizer_of(algorithm)
     run = config.run(
         algorithm, used if uses_optimizer(algorithm) else OptimizerConfig()

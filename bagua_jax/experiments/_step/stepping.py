@@ -12,6 +12,7 @@ import numpy as np
 
 from bagua_jax._internal import debugging
 from bagua_jax._internal.local_steps import ClientFacts, Job, Tick
+from bagua_jax._internal.system import target
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup import building, server
 from bagua_jax.experiments._setup.data import cohorts
@@ -178,7 +179,7 @@ class Single:
             self._step = _watched(program.step)
         elif is_simulated:  # compile before steps are timed
             args = _as_argument(program.step), program.state, self._batch(0)
-            compiled = grid.compile_step(_call, args)
+            compiled = _fitting(grid.compile_step(_call, args))
             self._step = lambda state, batch: compiled(args[0], state, batch)
         elif isinstance(bound := program.step, BoundStep) and sources[0].period:
             args = program.state, self._batch(0), bound.numbers
@@ -273,8 +274,8 @@ class Many:
             return
         args = self._numbers, program.state, self._data, self._turns, np.int32(1)
         jitted = jax.jit(steps, donate_argnums=1)
-        self._steps = grid.compile_step(
-            jitted, args, closure=function, **_options(program)
+        self._steps = _fitting(
+            grid.compile_step(jitted, args, closure=function, **_options(program))
         )
 
     def _turn(self, step: int) -> Turn:
@@ -307,6 +308,12 @@ class Many:
         each = (time.perf_counter() - begun) / count
         self._pace = max(1, min(8 * self._pace, _MAX_STEPS, int(_CALL_S / each)))
         return state, reports
+
+
+def _fitting(step: jax.stages.Compiled) -> jax.stages.Compiled:
+    """Raise ``MemoryError`` now; on a CPU the system would end the process later."""
+    target.require_room(target.bytes_of(step), "its step needs")
+    return step
 
 
 def _watched(step: Callable[..., Any]) -> Callable[..., Any]:

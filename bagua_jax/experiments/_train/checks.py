@@ -19,13 +19,14 @@ from bagua_jax.experiments._costs.clock import idle_settings as clock_doubts
 from bagua_jax.experiments._costs.counted import Costs
 from bagua_jax.experiments._costs.links import in_words
 from bagua_jax.experiments._setup import building, catalog, personal, server
-from bagua_jax.experiments._setup.data import inputs
+from bagua_jax.experiments._setup.data import inputs, lengths
 from bagua_jax.experiments._setup.data.feed import Feed, feed
 from bagua_jax.experiments._step import (
     background,
     federated,
     float64,
     gradients,
+    memory,
     own_models,
 )
 from bagua_jax.experiments._step.needs import needs_of, require_no_facts
@@ -137,8 +138,13 @@ def try_out_settings(
                 noted.add(error)
 
 
-def without_training(runs: Sequence[Run], say: Callable[[str], None]) -> None:
-    """Do the work of `--check`. A custom task is loaded only to check its clients."""
+def without_training(
+    runs: Sequence[Run], say: Callable[[str], None], *, is_here: bool = True
+) -> None:
+    """Do the work of `--check`. A custom task is loaded only to check its clients.
+
+    ``is_here`` is whether the runs will train on this machine's device.
+    """
     name, chosen = runs[0].task, [*filter(_has_clients, runs)]
     if names.is_own(name) and not chosen:
         return
@@ -153,6 +159,34 @@ def without_training(runs: Sequence[Run], say: Callable[[str], None]) -> None:
         try_out_settings(chosen, say, strict=True)
         if any(server.has_server(x) or names.is_own(x.algorithm.name) for x in runs):
             _list_links(runs, task, say)
+        _list_sizes(runs, say, is_here=is_here)
+
+
+def _list_sizes(
+    runs: Sequence[Run], say: Callable[[str], None], *, is_here: bool
+) -> None:
+    """Say for each setting how large its model is, what it needs, and what it reads."""
+    lines: dict[str, dict[str, None]] = {}
+    with together() as noted:
+        for run in {(run.label, batched.kind(run)): run for run in runs}.values():
+            made = inputs.of(run)
+            with noted, float64.if_asked(run):
+                facts = [f"{inputs.size_of(run):,} parameters"]
+                if is_here and memory.applies_to(run):
+                    facts.append(memory.prediction(run, made.task, made.data))
+                facts.append(_repetitions(run, feed(run, made.data)))
+                lines.setdefault("; ".join(facts), {})[run.label] = None
+    for facts, labels in lines.items():
+        say(f"{', '.join(labels)}: {facts}.")
+
+
+def _repetitions(run: Run, data: Feed) -> str:
+    unit = "samples" if data.tokens is None else "tokens"
+    whole = f"its {data.of_clients().sum():,} {unit}"
+    passes = data.epochs(run.steps)
+    if passes <= 1:
+        return f"it reads {100 * passes:.3g} % of {whole}, and repeats none"
+    return f"it reads {whole} {passes:,.{2 if passes < 10 else 0}f} times"
 
 
 def _list_links(runs: Sequence[Run], task: Task, say: Callable[[str], None]) -> None:
@@ -229,23 +263,24 @@ def _advice_on_islands(run: Run) -> str:
 
 
 def warn_of_the_length(config: Conditions, runs: Sequence[Run], task: Task) -> None:
-    """Warn if a table will not show the ``epochs`` or ``rounds`` of its config."""
-    if config._is_by_rounds or not (config.epochs or config.rounds):
+    """Warn if a table will not show the length that its config asks for."""
+    unit = "tokens" if config.tokens else "epochs"
+    asked = config.tokens or config.epochs
+    if config._is_by_rounds or not (asked or config.rounds):
         return
     for run in runs:
         with warnings.catch_warnings(action="ignore"):  # the summary names unknowns
             batches, wholes, rounds = Costs(
                 RunParts(building.endless(run), task)
             ).work()
-        if config.epochs and batches is not None and wholes is not None:
+        if asked and batches is not None and wholes is not None:
             passes = wholes * run.steps * run.taking / run.workers
-            passes += batches * config.epochs
-            if passes > 1.01 * config.epochs:
+            cost = batches * asked + passes * lengths.of_epoch(run, unit)
+            if cost > 1.01 * asked:
                 warning.warn(
-                    f"epochs: {run.label} evaluates second gradients, so its "
-                    f"{run.steps:,} steps cost {passes:.3g} epochs, not "
-                    f"{config.epochs:g}. For equal cost, run it with --epochs "
-                    f"{config.epochs**2 / passes:.3g}."
+                    f"{unit}: {run.label} evaluates second gradients, so its "
+                    f"{run.steps:,} steps cost {cost:.3g} {unit}, not {asked:g}. For "
+                    f"equal cost, run it with --{unit} {asked**2 / cost:.3g}."
                 )
         if config.rounds and rounds and rounds * run.steps < 0.9 * config.rounds:
             warning.warn(

@@ -14,7 +14,7 @@ from bagua_jax.experiments._reuse import ancestry, decisions, questions
 from bagua_jax.experiments._setup import building
 from bagua_jax.experiments._setup.data import inputs
 from bagua_jax.experiments._setup.data.inputs import Inputs
-from bagua_jax.experiments._step import float64
+from bagua_jax.experiments._step import float64, memory
 from bagua_jax.experiments._step.evaluation import compile_judge as compile_judge
 from bagua_jax.experiments._step.evaluation import evaluate as evaluate
 from bagua_jax.experiments._step.evaluation import judged_params as judged_params
@@ -115,8 +115,25 @@ def execute(
         folder.failed(error)
         where = f"The traceback is in {folder.path / 'log.txt'}."
         kind = Crashed if several else RunError
-        what = building.fault(run, error) or describe_exception(error)
+        what = _fault(run, given, error, console) or describe_exception(error)
         raise kind(f"{str(what).rstrip('.')}. {where}") from error
+
+
+def _fault(
+    run: Run, given: Inputs | None, error: Exception, console: Console
+) -> ConfigError | None:
+    """Name the known cause of an error; for the memory, also a setting that fits."""
+    if not (building.is_out_of_memory(error) and memory.applies_to(run)):
+        return building.fault(run, error)
+    cure = ""
+    with (
+        console.status(f"{run.label}: out of memory, looking for a setting that fits"),
+        float64.if_asked(run),
+        contextlib.suppress(Exception),  # the data themselves may not fit
+    ):
+        made = given or inputs.of(run)
+        cure = memory.cure(run, made.task, made.data)
+    return building.memory_fault(error, cure)
 
 
 def _compiled(member: Member, console: Console) -> OneRun:

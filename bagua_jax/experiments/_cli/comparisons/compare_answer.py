@@ -301,7 +301,7 @@ class Comparison:
         if not has_only_costs or table.is_target_rounded:
             notes += rounding.notes(self.runs, table.metric)
         notes += fairness.unnamed(table) + fairness.other_data(self.runs)
-        notes += fairness.own_models(self.runs)
+        notes += fairness.scored_models(self.runs)
         if self._question.is_goal and self._question.until is None:
             notes += fairness.notes(self.kept)
         edges = table.edges()

@@ -2,7 +2,7 @@
 
 import time
 
-__version__ = "0.18.0"
+__version__ = "0.19.0"
 
 IMPORTED_AT = time.time()
 """A source file that is newer may differ from the code that is loaded."""

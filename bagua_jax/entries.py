@@ -125,6 +125,7 @@ class _Declared:
     scaled_by_rate: tuple[str, ...] = ()
     check: Callable[[_Options, _Options], None] | None = None
     overlaps: bool = False
+    has_outer_model: bool = True
     wait: Mapping[str, int] | None = None
     _corrects: Callable[..., optax.Updates] | None = None
     _averages_a_part: bool = False
@@ -250,6 +251,7 @@ def algorithm(
     check: Callable[[_Options, _Options], None] | None = None,
     own_momentum: str | None = None,
     overlaps: bool = False,
+    has_outer_model: bool = True,
     wait: Mapping[str, int] | None = None,
     corrects: Callable[..., optax.Updates] | None = None,
     _averages_a_part: bool = False,
@@ -287,6 +289,9 @@ def algorithm(
             pass this argument.
         overlaps: whether later steps run during a ``late`` exchange with
             ``background=True``. Only predicted times depend on it.
+        has_outer_model: in the family ``"local steps"``, whether the state's copy of
+            the model, if it has one, is the model of the method. A run then scores that
+            copy, and otherwise the mean of the workers' models.
         wait: the default of ``wait`` in a config with ``step_seconds``, such as
             ``{"first": 10}``; see docs/asynchrony.md.
         corrects: for a method of ``weights.transform_around``, whose argument
@@ -347,6 +352,7 @@ def algorithm(
             scaled_by_rate=scaled_by_rate,
             check=check_config if own_momentum else check,
             overlaps=overlaps,
+            has_outer_model=has_outer_model,
             wait=wait,
             _corrects=corrects,
             _averages_a_part=_averages_a_part,

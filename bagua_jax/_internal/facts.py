@@ -35,6 +35,8 @@ class Facts(NamedTuple):
         if_undone: the advice of an error, for an optimizer that computes the model from
             its own state. A later transform in its chain, such as weight decay, would
             be undone by the next step, and is refused.
+        model_copy: the field of its state that is a copy of the model. The builders of
+            ``weights`` fill it in from their argument of this name.
 
     Example:
         >>> Facts(hides_nothing=True).share is None
@@ -48,6 +50,7 @@ class Facts(NamedTuple):
     shared_range: int = 0
     is_guarded: bool = False
     if_undone: str = ""
+    model_copy: str = ""
 
 
 def of(transform: Any) -> Facts:

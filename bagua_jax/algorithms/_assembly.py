@@ -26,6 +26,7 @@ def assemble(
     has_equal_results: bool,
     recover: Recover | None,
     facts: Facts,
+    model_copy: str | None = None,
     finish: Callable[[Any], Any] | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Apply the wrappers that an algorithm needs; see ``gradients.transform``.
@@ -53,4 +54,4 @@ def assemble(
     tx = tx._replace(update=update)
     if recover:
         tx = _one_copy.recovering(tx, recover, rounds.axis_name, caller)
-    return stated(tx, facts)
+    return stated(tx, facts._replace(model_copy=str(model_copy or "")))

@@ -45,7 +45,8 @@ class ZeroOneAdamState(NamedTuple):
     dormant: optax.Updates | None
 
 
-@algorithm("local optimizer", "local steps")
+# Its anchor only serves the compression; the paper analyses the mean model.
+@algorithm("local optimizer", "local steps", has_outer_model=False)
 def zero_one_adam(
     learning_rate: optax.ScalarOrSchedule,
     compressor: Compressor = sign("l2"),  # noqa: B008  (immutable)

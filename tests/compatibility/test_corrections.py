@@ -44,6 +44,7 @@ ISLANDS = {"folder": "async-islands-a-s0"}
 FREE = {"folder": "async-a-s0", "optimizer": OptimizerConfig("schedule_free_sgd")}
 PRODIGY = {"start_from": "a", "optimizer": OptimizerConfig("prodigy", "cosine(1)")}
 FAULTS = {
+    "outer model": (19, "streaming_diloco", {"local_steps": 4}, {}),
     "a variable": (18, "ef_sgd", {"compressor": "${CODEC}"}, {}),
     "another value": (18, "decentralized", {"topology": "${GRAPH}"}, {}),
     "called name": (18, "bytegrad", {}, {"task": "mine:task(name=digits)"}),

@@ -18,9 +18,9 @@ from bagua_jax.experiments._reuse import verdicts
 from bagua_jax.experiments._setup import schedule_ends
 from bagua_jax.experiments._setup.data import inputs
 from bagua_jax.experiments._store import async_flags, origin
-from bagua_jax.experiments._train import batched
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.tasks import Data, Task, _fingerprint
+from bagua_jax.training._per_worker import simulating
 
 # One step at the rate 1 takes the parameter to the mean of the rows.
 SMALL = {"experiment": "e", "workers": 2, "steps": 1, "batch_size": "full"}
@@ -113,7 +113,7 @@ def test_each_seed_has_the_statistics_of_its_data(
     }
     own.task = mean_of(rows, **{part: parts[part]})
     if way == "turns":
-        monkeypatch.setattr(batched, "_MAX_PARAMETERS", 0)
+        monkeypatch.setattr(simulating, "_MAX_PARAMETERS_ON_CPUS", 0)
     epochs = {"algorithms": ["local_sgd"], "local_epochs": 1, "rounds": 1}
     fields = {"devices": {"where": "devices"}, "epochs": epochs}.get(way, {})
     fields |= {"task": "own:task", "optimizer": "sgd(0.5)"}

@@ -18,6 +18,7 @@ from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments._step import compile_time, scalars, stepping
 from bagua_jax.experiments._step.federated import at_once
 from bagua_jax.experiments._train import batched, loop
+from bagua_jax.training._per_worker import simulating
 
 RATE = "optimizer.learning_rate"
 STEPS = {"where": "simulate", "steps": 6, "checkpoint_every": 6}
@@ -93,7 +94,7 @@ def compiled(monkeypatch):
     jax.monitoring.unregister_event_duration_listener(listen)
 
 
-LARGE = batched, "_MAX_PARAMETERS", 0
+LARGE = simulating, "_MAX_PARAMETERS_ON_CPUS", 0
 GRIDS = {  # fields, the swept number, the name of the compiled step, lowered limits
     "peaks": (STEPS | COSINE, f"{RATE}.peak", "steps", []),
     "two batches": (STEPS, RATE, "steps", [(batched, "_MAX_WORKERS", 8)]),

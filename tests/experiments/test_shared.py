@@ -10,6 +10,7 @@ from bagua_jax.experiments import _config as config
 from bagua_jax.experiments import load, tasks
 from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments._train import batched, loop
+from bagua_jax.training._per_worker import simulating
 
 SMALL = {
     "where": "simulate",
@@ -103,7 +104,7 @@ def test_runs_that_cannot_be_batched_are_split_and_the_reason_is_shown(
     assert "gradient_allreduce: 4 runs in 2 programs: " in lab.sweep_logs()
     assert "programs" not in out and len(load(lab.root / "runs")) == 4
 
-    monkeypatch.setattr(batched, "_MAX_PARAMETERS", 1)
+    monkeypatch.setattr(simulating, "_MAX_PARAMETERS_ON_CPUS", 1)
     status, out = sweep(lab, "large", steps=4)
     assert status == 0
     assert "4 runs take turns in one program: a model" in lab.sweep_logs()

@@ -11,7 +11,7 @@ from bagua_jax._version import __version__
 
 __all__ = ["FORMAT", "newer", "stamp"]
 
-FORMAT = 8
+FORMAT = 9
 """The format that this version writes.
 
 CONTRIBUTING.md lists the versions that wrote each earlier format.

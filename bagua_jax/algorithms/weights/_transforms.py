@@ -87,6 +87,7 @@ def transform(
         has_equal_results=False,
         recover=recover,
         facts=facts,
+        model_copy=model_copy,
     )
 
 
@@ -127,6 +128,7 @@ def transform_updates(
         has_equal_results=False,
         recover=recover,
         facts=facts,
+        model_copy=model_copy,
     )
 
 

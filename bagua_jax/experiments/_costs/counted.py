@@ -198,7 +198,7 @@ class Costs:
             return None, None
         cohorts = [source.cohort(k)[0] for k in range(steps)]
         used = sum(data.sizes[who] @ passes[who] for who in cohorts)
-        owned = samples.of_clients(data)
+        owned = data.of_clients()
         by_round = np.array([owned[who] @ passes[who] for who in cohorts], float)
         return float(used / data.sizes.sum()), by_round
 

@@ -10,13 +10,6 @@ from bagua_jax.experiments._setup.data.feed import Feed
 from bagua_jax.experiments._step.stepping import Source
 
 
-def of_clients(data: Feed) -> np.ndarray:
-    """Return the samples or tokens that each client has, [n]."""
-    if isinstance(data.tokens, np.ndarray):
-        return np.array([data.tokens[own].sum() for own in data.members])
-    return data.sizes * (data.tokens or 1)
-
-
 def of_steps(source: Source, gradients: np.ndarray) -> np.ndarray:
     """Return the samples of each step, [steps].
 
@@ -27,7 +20,7 @@ def of_steps(source: Source, gradients: np.ndarray) -> np.ndarray:
     """
     run = source.run
     data = source.feed
-    owned = of_clients(data)
+    owned = data.of_clients()
     ends = run._timeline.ends if run._timeline else None
 
     def in_step(step: int) -> tuple[float, float]:

@@ -5,6 +5,8 @@ A run has one if its steps differ in their costs. Its keys are:
 - ``order``: the kind of each step, as :func:`packed` writes it.
 - ``warmup_steps`` and ``period``: after so many steps, costs repeat with this period;
   it is 1 if they do not repeat.
+- ``is_stepwise``: true if the scored model changes only at exchanges. The cost of an
+  exchange then counts in its step, and is not spread over its round.
 - ``rounds``, ``bytes``, ``uplink_bytes``, ``downlink_bytes``: a worker's costs in a
   step of each kind, if they are known.
 - ``gradients``: those on a batch and on all samples in a step of each kind, if kinds
@@ -43,13 +45,29 @@ def totals(table: Mapping[str, Any], costs: Sequence[float]) -> np.ndarray:
     >>> order = packed(np.array([0, 1, 0, 1, 0]))
     >>> totals({"order": order, "warmup_steps": 0, "period": 2}, [0, 8]).tolist()
     [0.0, 4.0, 8.0, 12.0, 16.0, 16.0]
+    >>> totals(stepwise({"order": order, "warmup_steps": 0, "period": 2}), [0, 8])
+    array([ 0.,  0.,  8.,  8., 16., 16.])
     """
     exact = np.r_[0, np.cumsum(np.take(costs, order_of(table)), dtype=float)]
     ends = np.arange(table["warmup_steps"], len(exact), table["period"])
-    if len(ends) > 1:
+    if len(ends) > 1 and not table.get("is_stepwise"):
         inside = np.arange(ends[0], ends[-1])
         exact[inside] = np.interp(inside, ends, exact[ends])
     return exact
+
+
+def stepwise(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a timetable that charges each exchange in its own step."""
+    return {**table, "is_stepwise": True}
+
+
+def steps_after_last_exchange(summary: Mapping[str, Any]) -> int:
+    """Count a run's last steps that reached no exchange; 0 if that is unknown."""
+    if not (rounds := by_kind(summary, "rounds")):
+        return 0
+    order = order_of(summary[KEY])[: summary["steps"]]
+    exchanges = np.flatnonzero(np.take(rounds, order))
+    return len(order) - (1 + int(exchanges[-1]) if len(exchanges) else 0)
 
 
 def totals_in(summary: Mapping[str, Any], costs: Sequence[float]) -> np.ndarray | None:

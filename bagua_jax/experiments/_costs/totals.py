@@ -26,6 +26,7 @@ from bagua_jax.experiments._costs.finished_run import (
     seconds,
 )
 from bagua_jax.experiments._store import series
+from bagua_jax.experiments._store.folders import OUTER_MODEL
 from bagua_jax.wire import WireCount
 
 Axis = Callable[[np.ndarray], np.ndarray]
@@ -134,6 +135,12 @@ def too_short(run: Stored) -> str:
     return "no whole round" if 0 < run.summary.get("steps", 0) - warmup < period else ""
 
 
+def unscored_steps(run: Stored) -> int:
+    """Count the last steps of a run that did not reach its outer model."""
+    is_outer = OUTER_MODEL in run.summary and not run.summary.get("diverged")
+    return timetable.steps_after_last_exchange(run.summary) if is_outer else 0
+
+
 def is_irregular(run: Stored) -> bool:
     """Return whether a run's exchanges have no period, as if a coin decides them."""
     return run.summary.get(timetable.KEY, {}).get("period") == 1
@@ -205,6 +212,13 @@ def has_nodes(run: Stored) -> bool:
 def sample_unit(run: Stored) -> str:
     """Name what ``samples`` counts."""
     return run.summary.get(SAMPLE_UNIT, "samples")
+
+
+def tokens_per_second(run: Stored) -> float | None:
+    """Return the measured tokens of all workers; ``None`` if the task counts none."""
+    tokens = per_step(run, "samples") if sample_unit(run) == "tokens" else None
+    speed = run.summary.get("time/steps_per_s")
+    return tokens * speed if tokens and speed else None
 
 
 def _warmup_steps(run: Stored) -> int:

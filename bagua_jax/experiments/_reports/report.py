@@ -109,7 +109,7 @@ def _write_all(
     notes = origins.notes(runs, shown_costs)
     notes += _describe_optimizers(results), _describe_own_fields(config, results)
     notes += rounds.other_than_asked(runs, config.rounds)
-    notes += fairness.other_data(runs) + fairness.own_models(runs)
+    notes += fairness.other_data(runs) + fairness.scored_models(runs)
     notes += rounding.notes(runs, f"eval/{_first_metric(results)}")
     groups = {result.label: [result.found] for result in results}
     doubt = fairness.of(Standings.of_groups(groups, f"eval/{_first_metric(results)}"))

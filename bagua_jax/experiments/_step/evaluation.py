@@ -7,12 +7,15 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from optax import MaskedNode
 from optax.contrib import ScheduleFreeState, schedule_free_eval_params
 
 from bagua_jax import processes
+from bagua_jax._internal.jaxprs import sizes
 from bagua_jax._internal.patches.numpy_constants import enable_x64
+from bagua_jax._internal.system import target
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._step.devices import to_host
 from bagua_jax.experiments._step.program import Program, TrainState
@@ -24,24 +27,38 @@ from bagua_jax.experiments.tasks._supervised import Evaluation
 
 _SMALL_LOSS = 2  # a smaller training loss can double by the noise of its batch
 _QUEUED_BYTES = 2**20  # smaller evaluations start together; waiting would dominate
+_ROUNDING = 1e-7  # relative to the largest weight of an array
+_LONG_ON_CPUS = 2**30  # bytes of the results of all products
+_LONG_ON_ACCELERATORS = 2**36
 _SCORES = object()  # a judge returns them next to the metrics
 
 
-@functools.lru_cache(maxsize=4)
-def compile_judge(task: Task) -> Callable[..., dict]:
-    """Compile a task's ``evaluate``, and keep the order of its metrics."""
-    names: list[object] = []
+class Judge:
+    """A task's ``evaluate``, compiled. It keeps the order of the metrics."""
 
-    @jax.jit
-    def metric_values(params, test, state):
-        found = _metrics_and_scores(task, params, test, state)
-        names[:] = found  # jit would sort the keys of a returned dict
-        return list(found.values())
+    def __init__(self, task: Task):
+        self._names: list[object] = []
 
-    def judge(params, test, state=None):
-        return dict(zip(names, metric_values(params, test, state), strict=True))
+        def metric_values(params, test, state):
+            found = _metrics_and_scores(task, params, test, state)
+            self._names[:] = found  # jit would sort the keys of a returned dict
+            return list(found.values())
 
-    return judge
+        self._values = jax.jit(metric_values)
+
+    def __call__(self, params: Any, test: Any, state: Any = None) -> dict:
+        """Return the metrics of a model."""
+        values = self._values(params, test, state)
+        return dict(zip(self._names, values, strict=True))
+
+    def takes_long(self, params: Any, test: Any, state: Any) -> bool:
+        """Return whether a call takes about a second or more, by its products."""
+        traced = self._values.trace(params, test, state)
+        long = _LONG_ON_CPUS if target.current().is_cpu else _LONG_ON_ACCELERATORS
+        return sizes.of_products(traced.jaxpr.jaxpr.eqns) >= long
+
+
+compile_judge = functools.lru_cache(maxsize=4)(Judge)
 
 
 def _metrics_and_scores(task: Task, params: Any, test: Any, state: Any) -> dict:
@@ -63,7 +80,7 @@ def further_metrics(task: Task, data: Data) -> list[str]:
     return _scores.names(jax.eval_shape(scores, data.test), clients_of(data))
 
 
-def judge_of(run: Run, task: Task, batch_size: int) -> Callable[..., dict]:
+def judge_of(run: Run, task: Task, batch_size: int) -> Judge:
     """Return the task's ``evaluate``, for at most as many samples at once as a step."""
     at_once = run.taking if run.where == "simulate" and not run._is_by_rounds else 1
     task = _from_loss.as_evaluated(task)
@@ -107,6 +124,7 @@ def measure(
     state: Any,
     *,
     stacked: bool,
+    outer: tuple[Any, Any] | None = None,
     each_worker: bool = True,
     is_rising: bool = False,
     loss: float = math.inf,
@@ -121,6 +139,8 @@ def measure(
         state: the model states, with a leading worker axis, if the task has one. The
             average model is evaluated with their mean.
         stacked: whether each worker has its own parameters.
+        outer: the parameters and the model states of an outer model, both with a
+            leading axis. Their mean takes the place of the average model.
         each_worker: whether to evaluate the workers' own models, too.
         is_rising: whether the training loss is far above its first. An infinite
             metric then is an overflow, and otherwise undefined.
@@ -140,7 +160,7 @@ def measure(
         RunError: if the task returns no metric.
     """
     if not _stays_on_devices():
-        params, state = jax.tree.map(to_host, (params, state))
+        params, state, outer = jax.tree.map(to_host, (params, state, outer))
 
     def begin(params, state):
         if _stays_on_devices():  # for small models this takes longer than `judge`
@@ -152,6 +172,11 @@ def measure(
     mean, distance, are_params_equal = (
         _reduced(params) if stacked else (params, 0, True)
     )
+    are_all_scored = are_equal and are_params_equal
+    if outer is not None:
+        scored = _reduced(outer)[0]
+        are_all_scored = are_all_scored and _are_close(scored, (mean, state_mean))
+        mean, state_mean = scored
     means, scores = begin(mean, state_mean)
     each = [numbers(means, scores)]
     metrics = each[0] | (of_clients(by_client, scores) if by_client else {})
@@ -161,7 +186,7 @@ def measure(
     own = params if stacked else None, state
     rows = max(map(len, jax.tree.leaves(own)), default=1)
     if each_worker and (stacked or rows > 1):
-        if not (are_equal and are_params_equal):
+        if not are_all_scored:
             models = (jax.tree.map(operator.itemgetter(i), own) for i in range(rows))
             begun = (begin(p if stacked else params, s) for p, s in models)
             arrays = jax.tree.leaves((params, state, test))
@@ -251,6 +276,15 @@ def _reduced(tree: Any) -> tuple[Any, float, bool]:
         structure.unflatten(own[0] for own in found),
         distance,
         all(own[2] for own in found),
+    )
+
+
+def _are_close(first: Any, second: Any) -> bool:
+    """Return whether two models are equal up to the rounding of an update."""
+    return all(
+        bool(abs(x - y).max(initial=0) <= _ROUNDING * abs(x).max(initial=0))
+        for x, y in zip(*map(jax.tree.leaves, (first, second)), strict=True)
+        if jnp.issubdtype(x.dtype, jnp.inexact)
     )
 
 

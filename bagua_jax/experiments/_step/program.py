@@ -26,7 +26,7 @@ from bagua_jax.experimental import programs
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._config.timeline import CLOCK_METRICS
 from bagua_jax.experiments._setup import catalog, server
-from bagua_jax.experiments._step import background, float64, scalars
+from bagua_jax.experiments._step import background, float64, outer_model, scalars
 from bagua_jax.experiments._step.counting import WIRE_METRICS, host_text
 from bagua_jax.experiments._step.counting import warmup_steps as warmup_steps
 from bagua_jax.experiments._step.counting import wire_facts as wire_facts
@@ -214,6 +214,9 @@ def over_workers(
         init, step = functions(parts, workers.axis_name)
     if roles is not None:
         return roles.init(workers, init), roles.step(workers, step, *more), None
+    if not background.applies_to(parts.run):  # its steps do not see the outer model
+        field = outer_model.field_of(parts, workers.axis_name)
+        init, step = outer_model.keeping_statistics(init, step, field)
     specs = workers.specs(init, *args)
     donated = (0,) if donate and workers.mesh is not None else ()
     step = workers.spmd(step, (specs, workers.spec, *more), donate_argnums=donated)
@@ -249,7 +252,9 @@ def _split_step_for_overlap(workers: Workers, parts: RunParts, initial: Any):
             "platform XLA can overlap exchanges inside one program: see "
             "docs/overlap.md."
         )
+    field = outer_model.field_of(parts, workers.axis_name)
     init, step = functions(parts, workers.axis_name)
+    init, step = outer_model.keeping_statistics(init, step, field)
     specs = workers.specs(init, initial)
     return programs.split(workers, step, in_specs=(specs, workers.spec))
 

@@ -40,6 +40,7 @@ class StatefulTrainState(NamedTuple):
     params: optax.Params
     opt_state: optax.OptState
     task: gradients.TaskState  # its model state has a worker axis
+    at_exchange: Any = None  # the model state of an outer model; see `outer_model`
 
 
 def model_state(state: Any) -> Any:

@@ -103,6 +103,10 @@ IS_OPTIMIZER = "is_optimizer"
 UNEQUAL_CLASSES = "has_unequal_classes"
 """A summary has this key if its balanced accuracy says more than its accuracy."""
 
+OUTER_MODEL = "outer_model"
+"""A summary has this key if its results are those of an outer model: the model's path
+in the checkpoint."""
+
 OWN_MODELS = "own_models"
 """A summary has this key if its results are those of the clients' own models."""
 

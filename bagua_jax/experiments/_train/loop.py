@@ -69,7 +69,7 @@ def _take_steps(
     since = time.perf_counter()
     saving = _Saving(trainee)
     while step < run.steps:
-        evaluation_due = run._next_due(step, run._eval_interval)
+        evaluation_due = run._next_due(step, trainee.eval_interval)
         saving_due = saving.next_due(step)
         end = min(run.steps, evaluation_due, saving_due)
         beat("step", run.label, step + 1)

@@ -8,17 +8,25 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
 from jax.sharding import Mesh
 
 from bagua_jax import Workers, processes
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._config import Run, names
+from bagua_jax.experiments._config.fields import Default
 from bagua_jax.experiments._config.timeline import SECONDS
 from bagua_jax.experiments._jobs import recovery, slurm
 from bagua_jax.experiments._jobs.supervise import beat
 from bagua_jax.experiments._reuse import ancestry
-from bagua_jax.experiments._step import evaluation, own_models, reports, stepping
+from bagua_jax.experiments._step import (
+    evaluation,
+    outer_model,
+    own_models,
+    reports,
+    stepping,
+)
 from bagua_jax.experiments._step.federated import Population
 from bagua_jax.experiments._step.program import Program
 from bagua_jax.experiments._step.run_parts import RunParts
@@ -102,6 +110,7 @@ class Member:
         self.parts = RunParts(self.before.whole(run), task)
         self.end: tuple[dict[str, Any], dict[str, Mark]] | RunError | None = None
         self._marks: dict[str, Mark] = {}
+        self._outer_path = ""  # of the model that was scored last
         self._undefined: set[str] = set()
         self._by_client = ByClient(clients_of(data))
         self._scorer = own_models.scorer_of(run, task, self.source.feed, data)
@@ -123,13 +132,32 @@ class Member:
     def join(
         self,
         program: Program,
-        judge: Callable[..., dict],
+        judge: evaluation.Judge,
         population: Population | None,
     ) -> None:
         """Take the program that trains the run, its evaluation, and its clients."""
         self._program = program._replace(state=None)  # a step overwrites the state
         self._judge = judge
         self.population = population
+        self._outer_field = outer_model.field_of(self.parts, program.workers.axis_name)
+
+    @functools.cached_property
+    def evaluates_sparingly(self) -> bool:
+        """Whether the default evaluations would take longer than the steps.
+
+        A short run then gets no further ones, and only the last tests each worker.
+        """
+        if not isinstance(self.run.eval_every, Default) or self._scorer:
+            return False
+        task = self.parts.task
+        state = task.init_state and jax.eval_shape(task.init_state, jax.random.key(0))
+        return self._judge.takes_long(self.parts.shapes, self.data.test, state)
+
+    @property
+    def eval_interval(self) -> float:
+        """The interval of its evaluations, in the unit of ``eval_every``."""
+        run = self.run
+        return run.eval_every if self.evaluates_sparingly else run._eval_interval
 
     def restore(self, state: Any) -> tuple[int, Any]:
         """Return the step and state of the newest checkpoint or in-memory copy."""
@@ -153,9 +181,13 @@ class Member:
             found = copies.restore(self.folder, start, state, self._marks)
             start, state, self._marks = found
         if (ancestor := self._ancestor) and not start:
+            like = outer_model.without_statistics(state)
+            keeps_statistics = getattr(state, "at_exchange", None) is not None
             state = ancestry.convert(
-                ancestor, self.run, self.parts.task, state, self.before, clients
+                ancestor, self.run, self.parts.task, like, self.before, clients
             )
+            if keeps_statistics:
+                state = outer_model.with_current_statistics(state)
             self.folder.say(
                 f"starts from step {ancestor.step} of {ancestor.folder}, which was "
                 f"trained on {ancestor.run.workers} workers"
@@ -181,6 +213,7 @@ class Member:
         losses = (line["train/loss"] for line in before if "train/loss" in line)
         self._first_loss = processes.from_first(lambda: next(losses, None))
         if start:
+            self._outer(state)  # the summary needs it, even if no step is left
             self.folder.say(f"continues after {self.run._unit} {start}")
         else:
             self.write([{"step": 0} | self._evaluate(state)])
@@ -248,16 +281,29 @@ class Member:
         params, model = self._model(state)
         arguments = self._judge, params, test, model
         stacked = self._program.stacked
-        return functools.partial(evaluation.measure, *arguments, stacked=stacked)
+        return functools.partial(
+            evaluation.measure, *arguments, stacked=stacked, outer=self._outer(state)
+        )
 
-    def _evaluate(self, state: Any, loss: float = 0.0) -> dict[str, float | None]:
+    def _outer(self, state: Any) -> tuple[Any, Any] | None:
+        """Return the outer model with its model states, and remember where it is."""
+        outer = self._outer_field and outer_model.of_state(state, self._outer_field)
+        self._outer_path = outer.path if outer else ""
+        return (outer.params, outer_model.statistics(state)) if outer else None
+
+    def _evaluate(
+        self, state: Any, step: int = 0, loss: float = 0.0
+    ) -> dict[str, float | None]:
         """Test the model of a state; raise ``Diverged`` if it is not finite.
 
         ``loss`` is the latest training loss.
         """
+        each_worker = self.run.eval_workers and self.population is None
+        if each_worker and 0 < step < self.run.steps:  # at first the workers are equal
+            each_worker = not self.evaluates_sparingly
         with self._timed("evaluation"):
             found = self._measure(state)(
-                each_worker=self.run.eval_workers and self.population is None,
+                each_worker=each_worker,
                 is_rising=loss > _RISING_RATIO * abs(self._first_loss or 0),
                 loss=loss,
                 by_client=self._by_client,
@@ -330,7 +376,7 @@ class Member:
                     self._first_loss = records[-1].get("train/loss")
             if group.is_evaluated:
                 beat("evaluating", self.run.label, step)
-                records[-1] |= self._evaluate(state, means[-1])
+                records[-1] |= self._evaluate(state, step, means[-1])
                 if step == self.run.steps and processes.is_first():
                     client_results.record(self.run, self._by_client)
         except (Diverged, _InvalidBytes) as error:
@@ -453,6 +499,7 @@ class Member:
             self.grid,
             self._scorer and self._scorer.holders,
             diverged=diverged,
+            outer_path=self._outer_path,
         )
 
 

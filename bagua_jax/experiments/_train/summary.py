@@ -10,6 +10,7 @@ import numpy as np
 from bagua_jax import processes
 from bagua_jax._internal.system import machine
 from bagua_jax.experiments._config import Run, names
+from bagua_jax.experiments._costs import timetable
 from bagua_jax.experiments._costs.counted import Costs
 from bagua_jax.experiments._reuse import ancestry
 from bagua_jax.experiments._setup import building, catalog
@@ -24,6 +25,7 @@ from bagua_jax.experiments._store import series
 from bagua_jax.experiments._store.folders import (
     IS_OPTIMIZER,
     METRICS,
+    OUTER_MODEL,
     OWN_MODELS,
     TIMING,
     UNEQUAL_CLASSES,
@@ -48,9 +50,11 @@ def summarize(
     holders: Holders | None,
     *,
     diverged: bool,
+    outer_path: str,
 ) -> tuple[dict[str, Any], dict[str, Mark]]:
     """Collect the final numbers of a run, or the last finite ones if it diverged.
 
+    ``outer_path`` says where its state has the outer model that was scored, if any.
     All processes except the first return empty dicts.
     """
     if not processes.is_first():
@@ -70,15 +74,19 @@ def summarize(
     counts = _counts(before.steps, run.steps, lines)
     roles = population.roles if population else None
     lengths, traffic = costs.of_summary(source, lines, counts, text, roles, grid)
+    if (outer_path or population) and timetable.KEY in traffic:
+        traffic[timetable.KEY] = timetable.stepwise(traffic[timetable.KEY])
     _, formulas = building.evaluate(run)
     summary = {
         "label": run.label,
         "algorithm": run.algorithm.name,
         **lengths,
+        "parameters": sum(x.size for x in jax.tree.leaves(parts.shapes)),
         **({"formulas": formulas} if formulas else {}),
         **({"better": task.better} if task.better else {}),
         **({IS_OPTIMIZER: True} if _is_own_optimizer(run) else {}),
         **of_classes(final, source.feed.train),
+        **({OUTER_MODEL: outer_path} if outer_path else {}),
         **_of_own_models(holders, population),
         "diverged": diverged,
         "train/loss_last_10": sum(losses) / len(losses) if losses else None,

@@ -21,6 +21,7 @@ from bagua_jax.experiments._step import (
     evaluation,
     federated,
     float64,
+    memory,
     rate_input,
     stepping,
 )
@@ -40,11 +41,13 @@ class Trainee(Protocol):
         run: has the length, and the intervals of evaluations and checkpoints.
         label: its name in messages.
         workers: its workers.
+        eval_interval: in the unit of ``eval_every``.
     """
 
     run: Run
     label: str
     workers: Workers
+    eval_interval: float
 
     @property
     def saving_seconds(self) -> float:
@@ -87,6 +90,7 @@ class OneRun:
         self._member = member
         if not member.grid.places:
             member.grid = Grid(inputs=rate_input.places(parts, source.feed))
+        memory.require_room_for_states(parts, member.data)
         server = _server_of([member])
         self.workers = devices.make_workers(parts.run)
         program = build(
@@ -99,6 +103,7 @@ class OneRun:
             grid=member.grid,
         )
         self._take = _compile(program, [member], server)
+        self.eval_interval = member.eval_interval
         self._state = program.state
         self._program = program._replace(state=None)
 
@@ -169,6 +174,7 @@ class RunsAtOnce:
             grid=first.grid,
         )
         self._take = _compile(program, members, server)
+        self.eval_interval = first.eval_interval
         self._state = program.state
         self._program = program._replace(state=None)
         self._rows: list[int] = []  # of the runs whose turn it is

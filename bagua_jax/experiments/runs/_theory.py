@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.tree_util import keystr
 from optax.contrib import ScheduleFreeState
 
 from bagua_jax._internal import replication
@@ -21,7 +22,7 @@ from bagua_jax.experiments._digests import caches
 from bagua_jax.experiments._setup import building
 from bagua_jax.experiments._setup.data import feed, inputs
 from bagua_jax.experiments._step import needs
-from bagua_jax.experiments._store.folders import OWN_MODELS
+from bagua_jax.experiments._store.folders import OUTER_MODEL, OWN_MODELS
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs import _as_trained
 from bagua_jax.experiments.runs._as_trained import Result
@@ -35,6 +36,7 @@ from bagua_jax.theory.problems import Quadratic
 
 Records = list[dict[str, Any]]
 Factory = Callable[..., Any]
+Select = Callable[[optax.OptState], list[Any]]
 
 ERROR = "_error"
 """The end of the key of a standard error."""
@@ -119,13 +121,29 @@ def _of_run(done: Result) -> Records:
         measured = {
             x["step"]: x for x in done.metrics if _DISTANCE in x or not x["step"]
         }
-        found = _shared_prediction(run, task, problem, sorted(measured))
+        scored = outer_model_of(done)
+        found = _shared_prediction(run, task, problem, sorted(measured), scored)
     if len(measured) > 1 and not any(found.curve.points.keys() - {0}):
         raise ValueError(
             "its steps are random, and no evaluation is at the end of a round. Use a "
             "multiple of the round's steps as eval_every"
         )
     return [_record(found, step, measured[step]) for step in found.curve.points]
+
+
+def outer_model_of(done: Result) -> Select | None:
+    """Return ``optimizer states -> leaves`` of the outer model that was scored."""
+    if not (path := done.summary.get(OUTER_MODEL)):
+        return None
+    top = path.removeprefix(".opt_state")
+
+    def select(state: optax.OptState) -> list[Any]:
+        leaves = ((keystr(k), x) for k, x in jax.tree.leaves_with_path(state))
+        return [
+            x for k, x in leaves if k == top or k.startswith((f"{top}.", f"{top}["))
+        ]
+
+    return select
 
 
 def require_covered(done: Result) -> None:
@@ -153,12 +171,16 @@ def require_covered(done: Result) -> None:
 
 
 def _shared_prediction(
-    run: Run, task: Task, problem: LossProblem | None, times: list[int]
+    run: Run,
+    task: Task,
+    problem: LossProblem | None,
+    times: list[int],
+    scored: Select | None,
 ) -> _Prediction:
     """Predict once for all seeds, unless the data or a fixed draw depend on them."""
 
     def key(identity: dict[str, Any]) -> str:
-        return json.dumps([identity, times], default=repr)
+        return json.dumps([identity, times, bool(scored)], default=repr)
 
     algorithm = run.identity["algorithm"] | {"seed": None}
     of_all = key(run.identity | {"seed": None, "algorithm": algorithm})
@@ -166,7 +188,7 @@ def _shared_prediction(
     known: dict[str, _Prediction] = caches.command().predictions
     if found := known.get(of_seed) or known.get(of_all):
         return found
-    found = _predict(run, task, problem, times)
+    found = _predict(run, task, problem, times, scored)
     # A user's function may draw with NumPy, which no program shows.
     gets_seed = names.is_own(run.algorithm.name) and "seed" in run.algorithm.arguments
     is_of_seed = problem is None or gets_seed or found.curve.has_fixed_draw
@@ -175,7 +197,11 @@ def _shared_prediction(
 
 
 def _predict(
-    run: Run, task: Task, problem: LossProblem | None, times: list[int]
+    run: Run,
+    task: Task,
+    problem: LossProblem | None,
+    times: list[int],
+    scored: Select | None,
 ) -> _Prediction:
     batches = feed.feed(run, inputs.data_of(run))
     build = builder(run, task, batches.sizes)
@@ -188,14 +214,16 @@ def _predict(
         given = _from_quadratic.problem_of(task)
         quadratic = _with_noise_of(run, given) if given else _quadratic_of(batches)
         start = np.asarray(task.init(jax.random.key(run.seed)))
-        code = curves.CodeOfRun(make, quadratic, start, is_single=is_single)
+        code = curves.CodeOfRun(
+            make, quadratic, start, is_single=is_single, scored=scored
+        )
         least_loss = given.least_loss if given else None
     else:
         rows = _with_batches_of(run, problem)._rows
         layout = problem._layout
         start = layout.vectors(problem.params, (), "theory")
         code = curves.CodeOfRun(
-            make, rows, start, layout.on_vectors, is_single=is_single
+            make, rows, start, layout.on_vectors, is_single=is_single, scored=scored
         )
         least_loss = problem.least_loss
     rate = building.learning_rate(run)  # only a scale for the test of linearity

@@ -28,7 +28,7 @@ from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup.data import split_seed
 from bagua_jax.experiments._store import checkpoint, client_results, encodings, sealing
 from bagua_jax.experiments._store.checkpoint import Arrays
-from bagua_jax.experiments._store.folders import OWN_MODELS
+from bagua_jax.experiments._store.folders import OUTER_MODEL, OWN_MODELS
 from bagua_jax.experiments._train.asynchronous import results
 from bagua_jax.experiments.config.messages import ConfigError, RunError, quote, unknown
 from bagua_jax.experiments.runs import _as_trained
@@ -166,7 +166,8 @@ class Trained:
         has_own_models = OWN_MODELS in self.summary
         if self.client is None and not has_own_models:
             return None
-        if not has_own_models and self.summary.get("consensus/distance_sq"):
+        is_mean = self.summary.get("consensus/distance_sq") and not has_own_models
+        if is_mean and OUTER_MODEL not in self.summary:
             raise ConfigError(
                 f"client: the results of {label} are of the mean of its workers' "
                 "models, which differ. Name no client to get that mean."
@@ -221,6 +222,12 @@ class Trained:
         state = _below(".task.model", arrays)
         if run._is_by_rounds:  # the state is the server's, without an axis of workers
             return params, state
+        if path := self.summary.get(OUTER_MODEL):
+            outer = {
+                name: x.reshape(-1, *params[name].shape[1:]).astype(params[name].dtype)
+                for name, x in _below(path, arrays).items()
+            }
+            return _mean(outer), _mean(_below(".at_exchange", arrays) or state)
         state = _mean(state)
         if run._needs_server or run.participation:
             if server := _below(".server[0]", arrays):  # it ended inside a round

@@ -341,11 +341,13 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
         that varies inside a text has a column too: ``algorithm.compressor.ratio`` for
         ``topk(0.1)``, or ``optimizer.learning_rate.peak`` for a schedule. Then come
         ``bytes``, ``uplink_bytes`` and ``downlink_bytes``: a worker's traffic up to
-        that step, spread evenly over each whole round if rounds repeat. With a server
-        only the two links apply. The last are ``rounds_so_far``, ``epochs_so_far``, the
-        measured ``seconds_so_far``, ``diverged``, which is true in all rows of a run
-        that has diverged, and ``samples``: those of all workers so far, or their
-        tokens for a built-in text task. A cost that is not counted is missing.
+        that step. If the workers' mean model is scored, it is spread evenly over each
+        whole round. With a server only the two links apply. Next are ``rounds_so_far``,
+        ``epochs_so_far``, the measured ``seconds_so_far``, ``diverged``, which is true
+        in all rows of a run that has diverged, and ``samples``: those of all workers so
+        far, or their tokens for a built-in text task. The last are the model's
+        ``parameters``, and the measured ``tokens_per_s`` of the whole run's steps.
+        A cost that is not counted is missing.
         A label with one worker has no links if another label has several workers.
 
         If an algorithm is its own optimizer, ``optimizer.learning_rate`` has its rate,
@@ -361,7 +363,7 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
         reason = extras.missing(error, "experiments.frame")
         raise ModuleNotFoundError(reason, name=error.name) from None
 
-    from bagua_jax.experiments._costs import pooled  # it imports jax
+    from bagua_jax.experiments._costs import pooled, totals  # they import jax
 
     runs = pooled.without_links(runs)
     with names._without_imports():
@@ -378,6 +380,13 @@ def frame(runs: Iterable[Finished]) -> "pandas.DataFrame":
     has_diverged = np.array([run.summary.get("diverged") for run in runs], bool)
     table["diverged"] = has_diverged.repeat([len(run.metrics) for run in runs])
     table["samples"] = table.pop("samples")  # released columns keep their places
+    of_runs = {
+        "parameters": [run.summary.get("parameters") for run in runs],
+        "tokens_per_s": [*map(totals.tokens_per_second, runs)],
+    }
+    for name, values in of_runs.items():
+        rows = np.array(values, float).repeat([len(run.metrics) for run in runs])
+        table[name] = rows
     return table
 
 

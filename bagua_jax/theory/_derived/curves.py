@@ -66,7 +66,7 @@ def curve(code: "CodeOfRun", rate: float, times: Sequence[int]) -> Curve:
 class CodeOfRun(Code):
     """The code that has trained one model; it need not be linear for any other.
 
-    ``is_single`` is whether the run was in float32.
+    ``is_single`` is whether the run was in float32, and ``scored`` is as in ``Code``.
     """
 
     def __init__(
@@ -77,12 +77,13 @@ class CodeOfRun(Code):
         on_vectors: Callable[[Make], Make] = lambda make: make,
         *,
         is_single: bool,
+        scored: Callable[[Any], Any] | None = None,
     ):
         self.has_fixed_draw = False
         self._is_single = is_single
         noise = problem.is_noisy if isinstance(problem, Rows) else problem.sigma
         self._has_noise = bool(np.any(noise))
-        super().__init__(make, problem, start, on_vectors)
+        super().__init__(make, problem, start, on_vectors, scored)
 
     def without_noise(
         self, rate: float, times: Sequence[int]
@@ -96,7 +97,9 @@ class CodeOfRun(Code):
             return None
         self._note_fixed_draw(step.starts_with_draws)
         problem = self.rows or self.problem
-        models, miss = noise_free.follow(step, problem, rate, self.x, times)
+        own = np.arange(step.params).reshape(self.x.shape)
+        places = np.stack([own, step.places_of(self.scored) if self.scored else own])
+        models, miss = noise_free.follow(step, problem, rate, self.x, times, places)
         if miss > _PLAINLY_NOT_LINEAR:
             raise NotLinearError(
                 "it is not linear. The effects of two changes of the gradients miss "
@@ -109,17 +112,17 @@ class CodeOfRun(Code):
             self._require_linear_in_float32(
                 self.make, step, self.problem, rate, visits, self.rows
             )
-        return {t: (self._errors(x), None) for t, x in zip(times, models, strict=True)}
+        return {t: (self._errors(*x), None) for t, x in zip(times, models, strict=True)}
 
     def _timing_of(self, prober: Prober, rate: float, steps: int) -> Timing:
         while True:
             with contextlib.suppress(MoreDataError):
                 return self._find_timing(prober, rate, steps)
 
-    def _errors(self, models: np.ndarray) -> np.ndarray:
-        """Return mean, consensus, gap and squared gradient norm of models [n, d]."""
-        mean = models.mean(0)
-        consensus = ((models - mean) ** 2).sum(1).mean()
+    def _errors(self, models: np.ndarray, scored: np.ndarray) -> np.ndarray:
+        """Return mean, consensus, gap and squared gradient norm; both are [n, d]."""
+        consensus = ((models - models.mean(0)) ** 2).sum(1).mean()
+        mean = scored.mean(0)
         away = mean - (self.rows or self.problem).optimum
         if self.rows:
             of_loss = [np.sum((x @ away) ** 2) for x in self.rows.loss_factors]

@@ -6,7 +6,7 @@ of its own; otherwise, and with the full Hessians of a loss, all data is one blo
 """
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -24,6 +24,8 @@ BATCHES = 16
 
 _NUMBERS_PER_CALL = 2**19
 _MAX_OF_LOSS = 2048
+
+_UNMOVED = "no gradient reaches the model that is scored"
 
 
 class CoupledError(Exception):
@@ -102,11 +104,17 @@ class Reader:
             parameters come first.
         to_mean, to_consensus: [blocks, rows, m + 1]. The squared norms of their
             products with z add up to the two parts of the error.
+            With ``scored`` of ``Code``, the mean is that of this copy.
         readers: these two, and such rows for the gap and the squared gradient norm.
     """
 
     def __init__(
-        self, prober: Prober, problem: Quadratic, by_element: bool, rows: Rows | None
+        self,
+        prober: Prober,
+        problem: Quadratic,
+        by_element: bool,
+        rows: Rows | None,
+        scored: Callable[[Any], Any] | None = None,
     ):
         self.rows = rows
         self._step, self._is_clock = step, _ = prober.step, ~prober.is_data
@@ -140,6 +148,12 @@ class Reader:
         self.to_mean = error.mean(1)
         spread = (error - self.to_mean[:, None]) / np.sqrt(n)
         self.to_consensus = spread.reshape(blocks, -1, m + 1)
+        if scored:
+            places = step.places_of(scored).ravel()[own]
+            is_place = places[:, :, None] == self.entries[:, None]
+            if not is_place.any(2).all():  # its elements are in other blocks
+                raise CoupledError if by_element else NoPredictionError(_UNMOVED)
+            self.to_mean[..., :-1] = is_place.reshape(blocks, n, -1, m).mean(1)
         if rows:
             of_loss = (factor @ self.to_mean for factor in rows.loss_factors)
         else:

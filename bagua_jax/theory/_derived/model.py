@@ -54,6 +54,8 @@ class Code:
         problem: a quadratic, or the rows of a loss.
         start: the first parameters, which broadcast to [n, d].
         on_vectors: adapts ``make`` to vectors [d], if the model is a tree.
+        scored: takes the workers' states, and returns the copy of their models whose
+            mean has the errors. By default these are the errors of the workers' mean.
     """
 
     def __init__(
@@ -62,7 +64,9 @@ class Code:
         problem: Quadratic | Rows,
         start: Any,
         on_vectors: Callable[[Make], Make] = lambda make: make,
+        scored: Callable[[Any], Any] | None = None,
     ):
+        self.scored = scored
         self.rows = None
         if isinstance(problem, Rows):
             self.rows = problem
@@ -152,7 +156,7 @@ class Code:
                 found = self._find_timing(prober, rate, steps)
                 if prober not in self._readers:
                     self._readers[prober] = Reader(
-                        prober, self.problem, self._by_element, self.rows
+                        prober, self.problem, self._by_element, self.rows, self.scored
                     )
                 reader = self._readers[prober]
                 kind = ModelOfRows if self.rows and not found.random_round else Model

@@ -28,8 +28,11 @@ def follow(
     rate: float,
     x: np.ndarray,
     times: Sequence[int],
+    places: np.ndarray,
 ) -> tuple[np.ndarray, float]:
-    """Return the models [times, n, d] after these increasing numbers of steps from x.
+    """Return entries of the step's vector after increasing numbers of steps from x.
+
+    ``places`` chooses them, and the first result is [times, *places.shape].
 
     The second result is by which share of the models the perturbations fail to add up.
     It is NaN if they are not finite.
@@ -45,7 +48,7 @@ def follow(
     given = jax.device_put((slopes, optimum, offsets))
     advance = quick_jit(functools.partial(_advance, step))
     vectors = np.tile(quick_jit(step.start)(rate, x), (4, 1))
-    found = np.empty((len(times), *x.shape))
+    found = np.empty((len(times), *places.shape))
     miss = 0.0
     done = 0
     for k, time in enumerate(counted(times, "theory: point {} of {}")):
@@ -54,7 +57,7 @@ def follow(
             vectors = np.asarray(advance(rate, given, vectors, done, end))
             done = end
         plain, first, second, both = models = vectors[:, : step.params]
-        found[k] = plain.reshape(x.shape)
+        found[k] = vectors[0, places]
         error = abs(both - first - second + plain).max()
         miss = np.maximum(miss, error / (abs(models).max() or 1.0))
     return found, float(miss)

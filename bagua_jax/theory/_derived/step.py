@@ -148,6 +148,7 @@ class Step:
             closed = jax.make_jaxpr(step)(rate, hessians, first, x)
         paths, leaves = zip(*jax.tree.leaves_with_path(first), strict=True)
         self._dtype, self._leaves = dtype, leaves
+        self._structure = jax.tree.structure(first)
         self._live, self._body = prune(closed, skipped=2)
         _, reads = rewriting.only_outputs(self._body, [True] * len(self._live))
         self.rereads_batch = bool(self._rows and self._rows.is_noisy and reads[1])
@@ -206,6 +207,23 @@ class Step:
             return _like(jax.random.key_data(key) & keys[0] ^ keys[1], key)
 
         return _ravel(draws.with_keys(self._body, args, change))
+
+    def places_of(self, select: Callable[[Any], Any]) -> np.ndarray:
+        """Return where the first vector has a copy of the models, [n, d].
+
+        ``select`` takes the workers' states, and returns the tree of that copy.
+        """
+        leaves = [np.full(a.shape, -1) for a in self._leaves]
+        for i, end, raw in zip(self._live, self._ends, self._raw, strict=True):
+            if raw.shape == leaves[i].shape:  # not so for keys
+                leaves[i] = np.arange(end - raw.size, end).reshape(raw.shape)
+        copy = jax.tree.leaves(select(self._structure.unflatten(leaves)[1]))
+        places = np.hstack([x.reshape(self.n, -1) for x in copy])
+        if places.min() < 0:
+            raise NoPredictionError(
+                "the model that is scored does not affect the steps"
+            )
+        return places
 
     def leaves_of(self, entries: ArrayLike) -> np.ndarray:
         """Return the number of the leaf of each entry."""

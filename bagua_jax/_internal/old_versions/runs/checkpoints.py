@@ -79,6 +79,7 @@ def in_layout_of(
     identity = files.document(checkpoint / "seal.json").get("identity", {})
     if number in (5, 6) and "participation" in identity:
         arrays = _without_server(like, arrays)
+    arrays = _with_statistics_of(like, arrays)
     # On devices, 0.14 stored a counter once if it was in a branch on the gradient.
     return dict(arrays) | {
         path: np.repeat(x, len(like[path]))
@@ -86,6 +87,18 @@ def in_layout_of(
         if path.startswith(".opt_state") and path in like
         if not x.ndim and np.ndim(like[path]) == 1
     }
+
+
+def _with_statistics_of(like: Mapping[str, Any], arrays: Mapping[str, Any]) -> Arrays:
+    """Before 0.19 an outer model had no model state, so it gets the workers' own."""
+    kept = ".at_exchange"
+    others = {k: x for k, x in arrays.items() if k in like or not k.startswith(kept)}
+    return {
+        path: arrays[current]
+        for path in like
+        if path.startswith(kept)
+        if (current := path.replace(kept, ".task.model", 1)) in arrays
+    } | others
 
 
 def _without_server(like: Mapping[str, Any], arrays: Mapping[str, Any]) -> Arrays:

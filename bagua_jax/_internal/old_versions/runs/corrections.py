@@ -145,7 +145,18 @@ _HAS_SCHEDULE = r"""^\w+\(\s*(learning_rate=)?[a-z]+\(|'learning_rate': ['{]"""
 _CALLS = "task", "algorithm", "optimizer", "sharding", "slowdown"
 _TRUTH_WORD = r"\b(label|clients|ignore|keep) *= *(\[([^\]]*,)? *)?(?i:on|yes) *[,)\]]"
 
+_ROUNDS_OF_OUTER_MODEL = {"has_server": False, "was_scored_inside_a_round": True}
+
 ROWS = (
+    # --- 0.19 ---
+    Correction(
+        "0.19",
+        "{name}, which was scored by the mean of its workers, not by its outer model",
+        {_NAME: ("streaming_diloco",), "place": Not("/async-")},
+        _ROUNDS_OF_OUTER_MODEL
+        | {_NAME: Not(("zero_one_adam",)), "saved_arrays": r"(?m)^\.opt_state.*anchor"},
+        _ROUNDS_OF_OUTER_MODEL | _CUSTOM | {"method": "model_copy"},
+    ),
     # --- 0.18 ---
     Correction(
         "0.18",

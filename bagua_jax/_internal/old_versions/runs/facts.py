@@ -148,6 +148,26 @@ def may_have_accuracy(run: Facts) -> bool:
 
 
 @_derived
+def was_scored_inside_a_round(run: Facts) -> bool:
+    """Whether its workers' models differed at an evaluation between two exchanges."""
+    period = run["algorithm.local_steps"]
+    warmup = run["algorithm.warmup_steps"] or 0
+
+    def may_be_inside(step: int) -> bool:
+        is_known = isinstance(period, int) and not run["resume_from"]
+        if not is_known:
+            return True
+        # Some algorithms count their rounds from the end of the warm-up.
+        return step > warmup and bool(step % period or (step - warmup) % period)
+
+    return any(
+        may_be_inside(x["step"]) and (x["consensus/distance_sq"] or run["workers"] == 1)
+        for x in files.records(run.folder / "metrics.jsonl")
+        if "consensus/distance_sq" in x
+    )
+
+
+@_derived
 def has_tied_updates(run: Facts) -> bool:
     """Whether a server had two updates at one simulated time; true until it ends."""
     records = files.records(run.folder / "metrics.jsonl")

@@ -379,7 +379,7 @@ def _opening(table: Standings, between: str) -> str:
         if lines:
             text += _html_paragraph([f"With {condition}:"] * bool(condition) + lines)
     notes = fairness.other_data(table.runs) + fairness.notes(table) + tuned.edges()
-    notes += fairness.own_models(table.runs)
+    notes += fairness.scored_models(table.runs)
     notes += fairness.unnamed(table) + rounding.notes(table.runs, table.metric)
     if len(table.settings) > 1 and not direction.is_obvious(table.metric):
         name = words(table.metric, table.runs)

@@ -80,7 +80,36 @@ def other_data(runs: Sequence[Finished]) -> list[str]:
     ]
 
 
-def own_models(runs: Sequence[Finished]) -> list[str]:
+def scored_models(runs: Sequence[Finished]) -> list[str]:
+    """Say which models were scored, where a reader would expect others."""
+    return _outer_models(runs) + _own_models(runs)
+
+
+def _outer_models(runs: Sequence[Finished]) -> list[str]:
+    """Name the runs whose last steps reached no exchange."""
+    ends: dict[str, set[tuple[int, int]]] = {}
+    for run in runs:
+        if rest := totals.unscored_steps(run):
+            ends.setdefault(run.label, set()).add((run.summary["steps"], rest))
+    labels: dict[str, list[str]] = {}
+    for label, of_label in ends.items():
+        (steps, rest), *others = sorted(of_label)
+        if others:
+            sentence = (
+                f"up to {max(x for _, x in of_label):,} last steps of some runs "
+                "reached no exchange, so their score is that of an earlier outer model"
+            )
+        else:
+            last = f"last {rest:,} of {steps:,} steps" if rest > 1 else "last step"
+            sentence = (
+                f"the {last} reached no exchange, so the score is that of the outer "
+                f"model of step {steps - rest:,}"
+            )
+        labels.setdefault(sentence, []).append(label)
+    return [f"{', '.join(names)}: {sentence}." for sentence, names in labels.items()]
+
+
+def _own_models(runs: Sequence[Finished]) -> list[str]:
     """Say how the clients' own models were scored, and name the untrained ones."""
     labels: dict[str, dict[str, None]] = {}
     with_one_model = {x.label for x in runs if OWN_MODELS not in x.summary}

@@ -139,6 +139,14 @@ def of(runs: Sequence[Finished], place: Place) -> list[Column]:
             places=on_page if has_clock else ["run", "page"],
             on_page="steps/s, measured",
         ),
+        Column(
+            "tokens /s",
+            totals.tokens_per_second,
+            lambda x: digits.written(digits.three(x)),
+            places=on_page if has_clock else ["run", "page"],
+            on_page="tokens/s, measured",
+            is_optional=True,
+        ),
     ]
     shown_here = (x for x in listed if place in x.places)
     return [_named(x, runs, place) for x in shown_here if x.tells_of(runs)]

@@ -19,6 +19,7 @@ from bagua_jax.experiments._reports.tables import columns
 from bagua_jax.experiments._reports.tables.export import Appended
 from bagua_jax.experiments._reports.terminal import Definition, Table
 from bagua_jax.experiments._reports.time_and_bytes import costs, simulated, traffic
+from bagua_jax.experiments._store import series
 from bagua_jax.experiments.runs.finished import Finished
 
 OWN_LOSS = (
@@ -81,12 +82,16 @@ def among(table: Standings) -> str:
 
 def few_evaluations(runs: Sequence[Finished]) -> list[str]:
     """Explain curves that are a straight line because ``eval_every`` is too large."""
-    configs = [run.run for run in runs if run.run]
-    are_few = (
-        x.seconds <= x.eval_every if x.seconds else 2 < x.steps < x._eval_interval
-        for x in configs
-    )
-    if configs and all(are_few):
+    are_few = [
+        run.run.seconds <= run.run.eval_every
+        if run.run.seconds
+        else run.run.steps > 2
+        and run.run.steps != run.run.eval_every
+        and len(series.evaluations(run.metrics)) == 2
+        for run in runs
+        if run.run
+    ]
+    if are_few and all(are_few):
         return [
             "Only the start and the end were evaluated. For curves, lower eval_every."
         ]

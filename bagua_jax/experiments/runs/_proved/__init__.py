@@ -2,6 +2,7 @@
 
 - ``losses`` measures the workers' losses, their optimum, and the start;
 - ``method`` gets the proof for them, or names a learning rate that has one;
+- ``outer`` carries it over to an outer model;
 - ``records`` turns it into the run's metrics, and holds these against the run.
 """
 
@@ -11,7 +12,7 @@ from collections.abc import Sequence
 from bagua_jax.experiments._setup.data import feed, inputs
 from bagua_jax.experiments.runs import _as_trained, _theory
 from bagua_jax.experiments.runs._as_trained import Result
-from bagua_jax.experiments.runs._proved import losses, method, records
+from bagua_jax.experiments.runs._proved import losses, method, outer, records
 from bagua_jax.experiments.runs._theory import Records
 from bagua_jax.theory._proofs.period import Problems
 
@@ -84,6 +85,7 @@ def _of_run(done: Result) -> Proved:
             measured,
             bound,
             lambda: records.precision_of(run, given.task, batches, measured),
+            outer.steps_of_models(done, run, given.task, batches),
         )
     return Proved(
         records=found,

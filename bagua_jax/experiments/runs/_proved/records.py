@@ -33,13 +33,18 @@ _UNREPORTED_SHIFT = 1e-9  # a proof does not state a smaller one
 
 
 def of(
-    metrics: Records, losses: Losses, bound: Bound, precision: Callable[[], float]
+    metrics: Records,
+    losses: Losses,
+    bound: Bound,
+    precision: Callable[[], float],
+    step_of_model: Callable[[np.ndarray], np.ndarray] = np.asarray,
 ) -> tuple[Records, dict[str, float]]:
     """Return the bound at the start and at a run's evaluations.
 
     ``precision`` is called only if the run is above it; see :func:`precision_of`. The
     second result has the level at which rounding stops each metric, if it does. Records
-    from that step on lack the metric.
+    from that step on lack the metric. ``step_of_model`` says of which step the model is
+    that an evaluation has scored.
 
     Raises:
         ValueError: if the run is above the bound by more than rounding can explain.
@@ -47,7 +52,9 @@ def of(
     first = next(iter(losses.metrics))
     evaluated = {0: {}} | {x["step"]: x for x in metrics if first in x}
     steps = np.array([*evaluated])
-    distances = math.sqrt(bound.constant) * np.exp(-bound.speed * steps / 2)
+    distances = math.sqrt(bound.constant) * np.exp(
+        -bound.speed * step_of_model(steps) / 2
+    )
     columns = {}
     rounding = {}
     for key, metric in losses.metrics.items():

@@ -1,0 +1,1 @@
+"""Eight replicas of a decoder on one device: this package against its peers."""

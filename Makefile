@@ -3,6 +3,7 @@
 #   Every day:
 #     make demo          train with BAGUA's algorithms, and predict the winner on three networks
 #     make test          run the quick tests of every part, in ten minutes
+#     make gpu           check and time this package on your GPU, in ten minutes
 #     make check         lint, and run the fast tests at the same time
 #     make format        format the code, and fix what ruff can fix
 #   The environment:
@@ -42,6 +43,8 @@ EXPERIMENTS := $(VENV)/.installed-experiments
 DEV := $(VENV)/.installed-dev
 DOCS := $(VENV)/.installed-docs
 GPU := $(VENV)/.installed-gpu
+CUDA ?= cuda
+ON_A_GPU := $(VENV)/.installed-$(CUDA)
 DATA := $(VENV)/.installed-data
 MPI := $(abspath $(VENV))/mpi
 # For two cores: tracing and compiling use one each, and many tests wait.
@@ -72,7 +75,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
-.PHONY: help demo published notebooks tables trainers docs test test-all test-ci test-gpu \
+.PHONY: help demo gpu cuda-benchmark published notebooks tables trainers docs test test-all test-ci test-gpu \
     test-oracles gpu-tests test-data data-tests test-cluster cluster-tests install install-cluster \
     test-slice test-oldest test-windows check fast users newest lint format clean $(PARTS)
 
@@ -84,6 +87,13 @@ demo: $(EXPERIMENTS)
 	@echo; echo 'A prediction for three networks, if a step computes for 2 ms:'
 	$(BIN)/bagua-jax compare runs/demo --until end --network ib100,100mbit,10gbit@5ms \
 	    --compute 2ms --against predicted --panel network
+
+# In a separate environment, as test-gpu. CUDA=cuda12 is for drivers before 580.
+gpu:
+	@$(MAKE) --no-print-directory cuda-benchmark VENV=.venv-$(CUDA)
+
+cuda-benchmark: $(ON_A_GPU)
+	$(BIN)/python -m benchmarks.gpu $(ARGS)
 
 published: $(EXPERIMENTS)
 	@set -e; for config in bagua_jax/experiments/configs/published/*.yaml; do \
@@ -199,7 +209,7 @@ format: $(DEV)
 	$(BIN)/ruff format .
 
 clean:
-	rm -rf .venv $(addprefix .venv-,gpu oldest oldest-gpu trainers users windows)
+	rm -rf .venv $(addprefix .venv-,cuda cuda12 gpu oldest oldest-gpu trainers users windows)
 	rm -rf build dist *.egg-info docs/_build docs/api
 
 # venv installs pip last: if pip exists, the environment is complete.
@@ -229,6 +239,11 @@ $(GPU): EXTRAS := experiments,plan-gpu,testing
 $(GPU): pyproject.toml | $(BIN)/pip
 	$(call install,$(EXTRAS)) hypothesis pytest-xdist
 	touch $(EXPERIMENTS) $@
+
+$(ON_A_GPU): EXTRAS := $(CUDA),experiments,testing
+$(ON_A_GPU): pyproject.toml | $(BIN)/pip
+	$(call install,$(EXTRAS))
+	touch $@
 
 $(DATA): $(EXPERIMENTS)
 	$(BIN)/python -m pip install --quiet --editable '.[testing]' hypothesis 'datasets[vision]'

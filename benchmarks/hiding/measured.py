@@ -16,13 +16,13 @@ from benchmarks.hiding import model
 def tell_xla(gpus: int, per_node: int, link: str, ports: int) -> None:
     """Name the links in ``XLA_FLAGS``, as predictions do, before XLA starts."""
     cluster = planning.Cluster.parse(f"{max(gpus // per_node, 1)}x{per_node}:h100")
-    flags = compiling._link_flags(cluster, _links(cluster, link, ports))
+    flags = compiling._link_flags(cluster, links_of(cluster, link, ports))
     os.environ["XLA_FLAGS"] = " ".join(
         [os.environ.get("XLA_FLAGS", ""), *flags]
     ).strip()
 
 
-def _links(cluster: planning.Cluster, link: str, ports: int) -> planning.Constants:
+def links_of(cluster: planning.Cluster, link: str, ports: int) -> planning.Constants:
     options = {"per_node": cluster.per_node, "ports": ports, "gpu": cluster.chip}
     there = network.load(link or "ib400", cluster.num_devices, **options)
     return planning.Constants.of(there)
@@ -54,14 +54,14 @@ def row(size: model.Size, case: model.Case, link: str, ports: int) -> dict[str, 
         options = _steps.options(name) if is_gpu else {}
         if is_gpu and not any(chip in kind for chip in ("h100", "h200", "b200")):
             options["xla_gpu_enable_latency_hiding_scheduler"] = True  # off by default
-        found["measured"][name] = _seconds(lowered.compile(options), *it.init())
+        found["measured"][name] = seconds_of(lowered.compile(options), *it.init())
 
     chip = next((chip for chip in planning.GPUS if chip in kind), "h100")
     cluster = planning.Cluster.parse(f"{hosts}x{len(devices) // hosts}:{chip}")
     try:
         if hosts > 1 and not link:
             raise ValueError("a prediction for several hosts needs --network")
-        links = _links(cluster, link, ports)
+        links = links_of(cluster, link, ports)
         told = compiling._link_flags(cluster, links)[-1] in os.getenv("XLA_FLAGS", "")
         if is_gpu and hosts > 1 and cluster.has_timeline and not told:
             raise ValueError(
@@ -77,7 +77,7 @@ def row(size: model.Size, case: model.Case, link: str, ports: int) -> dict[str, 
     return found | {"cluster": cluster.text}
 
 
-def _seconds(step: Any, state: Any, tokens: jax.Array) -> float:
+def seconds_of(step: Any, state: Any, tokens: jax.Array) -> float:
     """Return the median time of ten steps, after three that warm up."""
     times = []
     for _ in range(13):

@@ -94,7 +94,11 @@ def exogym(checkout: Path, python: str) -> Peer:
     return train
 
 
-IN_JAX = {OURS: ours, "by hand": by_hand("plain"), "by hand, our model": by_hand("ours")}
+IN_JAX = {
+    OURS: ours,
+    "by hand": by_hand("plain"),
+    "by hand, our model": by_hand("ours"),
+}
 
 
 def _run(command: list, folder: Path, *paths: Path) -> str:

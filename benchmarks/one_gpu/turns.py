@@ -27,7 +27,10 @@ def rows() -> Iterator[dict]:
 def _row(width: int, window: int) -> dict:
     decoder = GPT(64, width, 4, 2)
     keys = jax.random.split(jax.random.key(0), WORKERS)
-    args = jax.jit(jax.vmap(decoder.init))(keys), jnp.ones((WORKERS, 4, window + 1), int)
+    args = (
+        jax.jit(jax.vmap(decoder.init))(keys),
+        jnp.ones((WORKERS, 4, window + 1), int),
+    )
     gradient = jax.grad(decoder.loss)
     traced = jax.make_jaxpr(gradient)(*jax.tree.map(lambda x: x[0], args))
     products = sizes.of_products(traced.jaxpr.eqns)

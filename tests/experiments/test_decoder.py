@@ -105,14 +105,17 @@ def operations(function, *args):
     return {eqn.primitive.name for eqn in equations}
 
 
-def test_a_gpu_gets_cudnn_and_its_host_still_runs_the_model(monkeypatch):
+@pytest.mark.parametrize("window", [10, 11])
+def test_a_gpu_gets_cudnn_for_even_windows_and_its_host_runs_too(window, monkeypatch):
     cudnn_on_cpu.install(monkeypatch.setattr)
     params = optax.tree.cast(jax.jit(MODEL.init)(jax.random.key(0)), jnp.bfloat16)
-    expected = jax.jit(MODEL.loss)(params, TOKENS)
+    tokens = TOKENS[:, : window + 1]
+    expected = jax.jit(MODEL.loss)(params, tokens)
     monkeypatch.setattr(target, "current", gpu)
     gradient = jax.value_and_grad(lambda *args: MODEL.loss(*args))
-    assert "dot_product_attention_bwd_wrapper" in operations(gradient, params, TOKENS)
-    assert jax.jit(gradient)(params, TOKENS)[0] == pytest.approx(expected, rel=1e-2)
+    used = operations(gradient, params, tokens)
+    assert ("dot_product_attention_bwd_wrapper" in used) == (window == 10)
+    assert jax.jit(gradient)(params, tokens)[0] == pytest.approx(expected, rel=1e-2)
 
 
 def test_layers_are_recomputed_only_if_the_memory_is_short():

@@ -23,7 +23,8 @@ def causal(q: jax.Array, k: jax.Array, v: jax.Array) -> jax.Array:
         return in_blocks(q, k, v)
     # On an accelerator, scores are computed again faster than they are stored.
     plain = jax.checkpoint(in_blocks)
-    if not has_cudnn(device, q.dtype, q.shape[-1]):
+    is_odd = q.shape[1] % 2  # JAX refuses cuDNN's gradient for such a length
+    if is_odd or not has_cudnn(device, q.dtype, q.shape[-1]):
         return plain(q, k, v)
     fused = functools.partial(
         jax.nn.dot_product_attention, is_causal=True, implementation="cudnn"

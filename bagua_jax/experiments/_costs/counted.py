@@ -214,3 +214,10 @@ class Costs:
         steps = data.local_steps(slice(None))
         batches, wholes = (np.outer(steps - 1, local) + last).T
         return self.run.local_epochs * batches / steps + wholes
+
+
+def stepwise(traffic: dict[str, Any]) -> dict[str, Any]:
+    """Return a run's traffic, with each exchange charged in its own step."""
+    if timetable.KEY not in traffic:
+        return traffic
+    return traffic | {timetable.KEY: {**traffic[timetable.KEY], "is_stepwise": True}}

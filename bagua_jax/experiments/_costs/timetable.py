@@ -56,11 +56,6 @@ def totals(table: Mapping[str, Any], costs: Sequence[float]) -> np.ndarray:
     return exact
 
 
-def stepwise(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a timetable that charges each exchange in its own step."""
-    return {**table, "is_stepwise": True}
-
-
 def steps_after_last_exchange(summary: Mapping[str, Any]) -> int:
     """Count a run's last steps that reached no exchange; 0 if that is unknown."""
     if not (rounds := by_kind(summary, "rounds")):

@@ -10,8 +10,7 @@ import numpy as np
 from bagua_jax import processes
 from bagua_jax._internal.system import machine
 from bagua_jax.experiments._config import Run, names
-from bagua_jax.experiments._costs import timetable
-from bagua_jax.experiments._costs.counted import Costs
+from bagua_jax.experiments._costs.counted import Costs, stepwise
 from bagua_jax.experiments._reuse import ancestry
 from bagua_jax.experiments._setup import building, catalog
 from bagua_jax.experiments._step.federated import Population
@@ -74,8 +73,8 @@ def summarize(
     counts = _counts(before.steps, run.steps, lines)
     roles = population.roles if population else None
     lengths, traffic = costs.of_summary(source, lines, counts, text, roles, grid)
-    if (outer_path or population) and timetable.KEY in traffic:
-        traffic[timetable.KEY] = timetable.stepwise(traffic[timetable.KEY])
+    if outer_path or population:
+        traffic = stepwise(traffic)
     _, formulas = building.evaluate(run)
     summary = {
         "label": run.label,

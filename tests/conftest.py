@@ -5,13 +5,12 @@ import importlib
 import os
 import sys
 from collections.abc import Iterator
-from importlib import metadata
 from pathlib import Path
 from types import SimpleNamespace
 
 # A GPU would be the default backend, which has not the eight devices that tests need.
 os.environ["JAX_PLATFORMS"] = "cpu"
-# Use twice as many threads as host devices. With fewer threads, jax 0.10 can deadlock
+# Use twice as many threads as host devices. With fewer threads, XLA can deadlock
 # if two steps overlap.
 os.environ.setdefault("NPROC", "16")
 # Clients of clouds must never ask a metadata server for credentials.
@@ -24,10 +23,7 @@ os.environ["COLUMNS"] = "120"
 # NaN with or without the flags. To get the defaults, set XLA_FLAGS= in the environment.
 os.environ.setdefault(
     "XLA_FLAGS",
-    "--xla_backend_optimization_level=0 --xla_cpu_parallel_codegen_split_count=1"
-    # Later versions of XLA abort on a flag that they do not know.
-    + " --xla_cpu_use_fusion_emitters=false"
-    * metadata.version("jaxlib").startswith("0.10."),
+    "--xla_backend_optimization_level=0 --xla_cpu_parallel_codegen_split_count=1",
 )
 
 import jax

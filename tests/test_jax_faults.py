@@ -81,12 +81,7 @@ def test_xla_keeps_the_order_of_collectives_when_it_loads(around, tmp_path):
     assert collectives_of_a_run(loaded, arguments, tmp_path / "loaded") == right
 
 
-# The mark is strict only for the version on which the fault was seen.
-@fault(
-    "_internal.workarounds.fusion",
-    when=VERSION < (0, 12, 2),
-    is_race=VERSION != (0, 10, 2),
-)
+@fault("_internal.workarounds.fusion", when=VERSION < (0, 12, 2), is_race=True)
 def test_a_kernel_does_not_overwrite_what_it_reads_under_a_second_name():
     def renamed(x):
         with set_xla_metadata(inlineable="false"):

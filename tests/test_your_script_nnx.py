@@ -109,7 +109,7 @@ def train(model: str, loop: str) -> tuple[float, float]:
     def batches():
         for batch in batches_of(STEPS, 64):
             yield batch
-            # Two steps in flight can deadlock (jax 0.10).
+            # Two steps in flight can deadlock on CPUs.
             jax.block_until_ready(names.get("loss"))
 
     names["workers"] = bagua_jax.Workers.on(mesh, "data")

@@ -72,7 +72,7 @@ def locating(*fns: Callable[[], Any]) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        # jax 0.10 also raises its private InternalFloatingPointError.
+        # JAX also raises its private InternalFloatingPointError.
         if type(error).__name__.endswith("FloatingPointError"):
             for fn in fns:
                 if located := _located(fn, (), _forbidden()):

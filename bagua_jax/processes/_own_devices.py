@@ -91,7 +91,7 @@ def _address(hosts: int) -> str:
 
 
 def _client(count: int, address: str = "", *, node_id: int) -> Any:
-    # With fewer than two threads per device, collectives can deadlock (jax 0.10).
+    # With fewer than two threads per device, collectives can deadlock on CPUs.
     name = "PJRT_NPROC" if "PJRT_NPROC" in os.environ else "NPROC"  # as XLA chooses
     given = os.environ.get(name)
     usual = int(given) if given and given.isdigit() else os.cpu_count() or 1

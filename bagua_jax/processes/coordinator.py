@@ -76,7 +76,7 @@ def without_cpu_topology(meet: Callable[[], Any]) -> Iterator[None]:
 def _changed(how: Any) -> RuntimeError:
     return RuntimeError(
         f"local_training: background=True needs private parts of JAX, which jax "
-        f"{jax.__version__} has changed ({how}). Use jax 0.10 to 0.12, or "
+        f"{jax.__version__} has changed ({how}). Use jax 0.11 to 0.12, or "
         "background=False, which gives the same numbers."
     )
 

@@ -169,7 +169,7 @@ def start(
         # Raises if this host has no usable address.
         addresses.listening(place.process.hosts, place.coordinator)
         # NPROC sets the number of XLA's threads. With fewer than two threads per
-        # device, collectives can deadlock (jax 0.10). The number also decides how
+        # device, collectives can deadlock on CPUs. The number also decides how
         # matrix products are split, which changes their last bits. So it must not
         # depend on the number of processes.
         own_facts["NPROC"] = os.environ.setdefault("NPROC", str(2 * num_workers))

@@ -445,7 +445,7 @@ class Workers:
             The compiled function, with the attributes ``lower`` and ``trace`` of
             ``jax.jit``. Outputs that vary between workers have one row per worker. On
             CPU devices each call waits for its result: with more host devices than
-            cores, two steps in flight can deadlock (jax 0.10).
+            cores, two steps in flight can deadlock on CPUs.
 
         Raises:
             ValueError: when called, if the shape of an argument does not match its

@@ -9,7 +9,6 @@ import functools
 import inspect
 import itertools
 import math
-import os
 
 import jax
 import jax.numpy as jnp
@@ -91,10 +90,7 @@ def test_numerics_see_every_value_that_is_not_finite(dtype, level, sizes):
     def run(xs, where, value):
         return [decided(spoilt(x, where, value)) for x in xs]
 
-    options: dict = {"xla_backend_optimization_level": level}
-    if "fusion_emitters" in os.environ["XLA_FLAGS"]:
-        # conftest also disables XLA's fusion emitters, which are on by default.
-        options["xla_cpu_use_fusion_emitters"] = level > 0
+    options = {"xla_backend_optimization_level": level}
     run = jax.jit(run, compiler_options=options)
     xs = [jnp.linspace(-1, 1, d).astype(dtype) for d in sizes]
     for where in range(3):

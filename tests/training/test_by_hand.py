@@ -66,8 +66,6 @@ def test_a_loop_compiles_to_the_hand_written_program(devices):
     ours = instructions(loop.step.lower(state, x))
     theirs = instructions(jax.jit(mapped, donate_argnums=0).lower(state, x))
     assert sorted(ours.splitlines()) == sorted(theirs.splitlines())
-    # Later versions print independent instructions in another order.
-    assert ours == theirs or not jax.__version__.startswith("0.10.")
     assert ours.count("may-alias") == len(jax.tree.leaves(state))
     assert ours.count("all-to-all(") and ours.count("u8[")
 

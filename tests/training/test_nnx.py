@@ -14,7 +14,7 @@ from bagua_jax.algorithms import gradient_allreduce
 
 # flax.nnx uses private parts of jax, and a new jax can break its import. With the
 # oldest supported jax it must work.
-if jax.__version__.startswith("0.10."):
+if jax.__version__.startswith("0.11."):
     from flax import nnx
 else:
     nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)

@@ -1,8 +1,8 @@
 """A QR decomposition that does not deadlock on CPUs.
 
-Given a batch of matrices, jaxlib 0.10 blocks its thread until other threads of the same
-pool have decomposed them. As many batches at once as the pool has threads therefore
-hang. A single matrix needs no other thread, so CPUs loop over the batch.
+Given a batch of matrices, jaxlib before 0.12.2 blocks its thread until other threads of
+the same pool have decomposed them. As many batches at once as the pool has threads
+therefore hang. A single matrix needs no other thread, so CPUs loop over the batch.
 """
 
 import jax

@@ -15,7 +15,7 @@ _ARRAY_PLACEHOLDER = object()  # takes the place of an array among the static ar
 
 
 def keeping_lines(keeps: bool = True) -> AbstractContextManager:
-    """Trace without our inlined calls of ``jit``, whose lines jax 0.10 loses."""
+    """Trace without our inlined calls of ``jit``, whose lines jax 0.11 loses."""
     return _KEEPS_LINES(keeps)
 
 

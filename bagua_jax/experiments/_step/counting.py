@@ -65,10 +65,7 @@ def host_text(parts: RunParts) -> str | None:
         workers = Workers.devices(server.of_cohort(run).shape, devices=host)
         lowered = _lower(parts, workers)
         # It never runs, and its machine code does not affect its collectives.
-        options = {"xla_backend_optimization_level": 0}
-        if jax.__version_info__ < (0, 11):  # later versions lack the quicker emitters
-            options["xla_cpu_use_fusion_emitters"] = False
-        return optimized_text(lowered, host, **options)
+        return optimized_text(lowered, host, xla_backend_optimization_level=0)
     except Warning:
         raise
     except Exception as error:

@@ -330,7 +330,7 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
 
 def request_host_devices(count: int) -> None:
     """Make host devices for workers that run at the same time."""
-    # Ask for two threads per device. With fewer, collectives of jax 0.10 can deadlock.
+    # Ask for two threads per device. With fewer, collectives on CPUs can deadlock.
     os.environ.setdefault("NPROC", str(2 * count))
     _set_host_devices(count)
 

@@ -43,9 +43,7 @@ class NotLinearError(NoPredictionError):
 
 def quick_jit(function: Callable[..., Any], effort: int = 0) -> Callable[..., Any]:
     """Compile with little effort: these programs run for less time than that takes."""
-    options: dict[str, Any] = {"xla_backend_optimization_level": effort}
-    if jax.__version_info__ < (0, 11):  # later versions of XLA lack the option
-        options["xla_cpu_use_fusion_emitters"] = False
+    options = {"xla_backend_optimization_level": effort}
     return jax.jit(function, compiler_options=options)
 
 

@@ -103,7 +103,7 @@ class Step:
         inputs = arrays.copied(self.inputs)
         with self.rehearsal.running():
             result = calling.call(self.function, state, inputs, {})
-        jax.block_until_ready(result)  # two steps in flight can deadlock (jax 0.10)
+        jax.block_until_ready(result)  # two steps in flight can deadlock on CPUs
         state_at, new_state = find_state(result, state)
         found: dict[Path, Any] = {}
         containers = arrays.containers(result)

@@ -180,7 +180,7 @@ def is_traced(args: Any) -> bool:
 
 
 def finished(results: Any, mesh: Mesh | AbstractMesh | None) -> Any:
-    """Wait for a program on CPU devices: two in flight can deadlock (jax 0.10)."""
+    """Wait for a program on CPU devices: two in flight can deadlock."""
     if isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu":
         # All results of a program become ready together.
         jax.block_until_ready(jax.tree.leaves(results)[-1:])
@@ -210,7 +210,7 @@ def jit(workers: Any, program: Callable[..., Any], **options: Any) -> Any:
 
     Returns:
         The compiled function, with ``lower`` and ``trace``. On CPU devices each call
-        waits for its result, because two steps in flight can deadlock (jax 0.10).
+        waits for its result, because two steps in flight can deadlock on CPUs.
     """
     mesh, home = workers.mesh, workers.home
     moves_arguments = home is not None and home != mesh

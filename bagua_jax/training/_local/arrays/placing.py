@@ -151,7 +151,7 @@ def reshard(x: jax.Array, mesh: Mesh, spec: P) -> jax.Array:
         return put(x, sharding)
     with context(mesh):
         x = filled(put(x, named(mesh, spec_of(x))), x.shape, x.dtype, sharding)
-    # Two programs in flight can deadlock (jax 0.10).
+    # Two programs in flight can deadlock on CPUs.
     return x.block_until_ready() if is_on_cpus(mesh) else x
 
 

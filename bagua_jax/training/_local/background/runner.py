@@ -224,7 +224,7 @@ class Runner:
             results, failed, receipt = program.jitted(host.ZERO, failed, *inputs)
         if program.place == HOST and is_apart:
             self.exchanges.add(receipt)
-        elif placing.is_on_cpus(mesh):  # two programs in flight can deadlock (jax 0.10)
+        elif placing.is_on_cpus(mesh):  # two programs in flight can deadlock on CPUs
             call.wait(receipt.block_until_ready)
         return results, failed
 

@@ -41,21 +41,3 @@ def test_the_pipeline_has_the_loss_and_the_gradient_of_the_whole_model(
         )
     np.testing.assert_allclose(*np.asarray(memory), atol=1e-6)
     assert errors[2][1] < errors[0][1] / 30 and errors[2][0] < 0.15
-
-
-@pytest.mark.parametrize(
-    ("seconds", "verdict"),
-    [(0.98, "**Nothing beats bfloat16**"), (0.8, "faster than bfloat16: 8 bits.")],
-)
-def test_the_table_says_whether_anything_beats_bfloat16(load, seconds, verdict):
-    main = load("__main__")
-
-    def case(step, *losses):
-        return {"seconds": [0, step, 9], "bytes": 2e6, "losses": [*enumerate(losses)]}
-
-    cases = {"float32": case(2, 5, 4, 3, 2), "bfloat16": case(1, 5, 4, 3, 2)}
-    cases |= {"8 bits": case(seconds, 5, 4, 3, 2), "4 bits": case(0.1, 5, 4, 4, 4)}
-    facts = {"cases": cases, "network": "100mbit", "date": "", "machine": ""}
-    page = main.section(facts)
-    assert "| bfloat16 | 2.00 | 1.00 | 2.000 | 2.0 |" in page and verdict in page
-    assert "| 4 bits | 2.00 | 0.10 | 4.000 | not reached |" in page

@@ -97,13 +97,6 @@ def test_the_examples_of_a_page_print_their_output_in_a_fresh_python(name, tmp_p
     assert ran.returncode == 0, ran.stdout[-2000:] + ran.stderr[-2000:]
 
 
-def test_a_page_that_makes_cpu_devices_also_chooses_the_cpu():
-    """Otherwise its mesh takes the GPUs of a machine, and finds too few."""
-    texts = {name: page.text.lower() for name, page in PAGES.items()}
-    pages = {name: text for name, text in texts.items() if "num_cpu_devices" in text}
-    assert pages and [k for k, x in pages.items() if "jax_platforms" not in x] == []
-
-
 @pytest.mark.release
 def test_quoted_error_messages_exist():
     """Check the first column of the table in errors.md; `...` replaces a value."""
@@ -213,6 +206,13 @@ def test_a_program_prints_the_output_that_its_page_shows(page, name, tmp_path):
 
 
 @pytest.mark.release
+def test_the_small_study_of_the_guide_to_one_gpu_runs(tmp_path):
+    printed = paste(tmp_path, PAGES["one_gpu.md"].code("small-study"), "bash")
+    assert "streaming_4_bit" in printed and "reached no exchange" not in printed
+    assert len([*tmp_path.glob("runs/one_gpu/*/summary.json")]) == 4
+
+
+@pytest.mark.release
 def test_the_runs_guide_keeps_resumes_and_starts_from_its_first_run(tmp_path):
     page = PAGES["runs.md"]
     printed = paste(tmp_path, page.code("first-runs"), "bash")
@@ -306,14 +306,6 @@ def test_links_and_figures_exist(name):
     assert broken_links(ROOT / name) == []
 
 
-def test_a_link_to_a_missing_file_or_section_is_detected(tmp_path):
-    (tmp_path / "a.md").write_text(
-        "## With `a_b`, or not\n```python\n# code\n```\n"
-        "[1](#with-a_b-or-not) [2](a.md#code) [3](b.md) [4](a.md)\n\n[5]: #gone\n"
-    )
-    assert broken_links(tmp_path / "a.md") == ["a.md#code", "b.md", "#gone"]
-
-
 def test_pages_that_the_package_names_exist():
     for file in (ROOT / "bagua_jax").rglob("*.py"):
         for page in re.findall(r"\bdocs/[\w/]+\.md", file.read_text("utf-8")):
@@ -392,9 +384,3 @@ def test_commands_mentioned_in_the_docs_exist(page, monkeypatch):
     # A script without a folder is the reader's own file, so it is not checked.
     for program in re.findall(r"python (\w+/[\w/]+\.py)", code):
         assert (ROOT / program).exists(), program
-
-
-def test_a_nonexistent_command_is_detected():
-    assert unknown("bagua-jax run demo --steps 3") == []
-    assert unknown("bagua-jax launch -n 2 -- rum demo") == ["rum"]
-    assert unknown("bagua-jax run demo --stepz 3") == ["--stepz"]

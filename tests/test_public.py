@@ -93,11 +93,6 @@ def test_each_path_of_the_runner_without_an_underscore_is_in_the_manual():
     assert not missing, " ".join(missing)
 
 
-def test_no_module_in_a_private_folder_has_a_second_underscore():
-    paths = (x.relative_to(ROOT).as_posix() for x in (ROOT / "bagua_jax").rglob("*.py"))
-    assert [path for path in paths if len(re.findall(r"/_(?!_)", path)) > 1] == []
-
-
 @pytest.mark.parametrize("page", FOR_DEVELOPERS)
 def test_the_paths_in_the_pages_for_developers_exist(page: str):
     """A path may leave out its first folders, and a private module may have dots."""

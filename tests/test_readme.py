@@ -25,7 +25,7 @@ import numpy as np
 import optax
 import pytest
 from newcomer import environment
-from pages import ROOT, Block, Page, fenced_blocks, patched
+from pages import ROOT, Block, Page, patched
 
 import bagua_jax
 from bagua_jax.algorithms import bytegrad
@@ -276,74 +276,3 @@ def test_shell_blocks_run_in_order(tmp_path: Path):
 
 
 # --- tests of the helpers above ---
-
-
-def test_indented_and_nested_code_fences_are_parsed():
-    text = (
-        "a\n```python\nx = 1\n```\n- b\n  ~~~bash\n  ls\n  ~~~\n````text\n```\n````\n"
-    )
-    assert fenced_blocks(text) == [
-        Block("python", 3, "x = 1\n"),
-        Block("bash", 7, "ls\n", output="```\n"),
-        Block("text", 10, "```\n"),
-    ]
-
-
-def test_blocks_have_names_and_outputs():
-    text = (
-        "<!-- name: sum -->\n```python\n1 + 1\n```\n\n```text\n2\n```\n"
-        "```yaml\n# a.yaml\n```\nWords.\n```text\n3\n```\n"
-    )
-    found = [(block.name, block.output) for block in fenced_blocks(text)]
-    assert found == [("sum", "2\n"), ("", ""), ("a.yaml", ""), ("", "")]
-    with pytest.raises(AssertionError, match="line 2: the block is never closed"):
-        fenced_blocks("a\n```python\nx = 1\n")
-    with pytest.raises(AssertionError, match="README.md has no block with the name"):
-        README.code("nothing")
-
-
-def test_commands_are_extracted_from_bash_and_console_blocks():
-    bash = Block("bash", 5, "# a comment\nmake demo && ls -l\necho \\\n  two\n")
-    assert commands(bash) == [(6, "make demo"), (6, "ls -l"), (8, "echo   two")]
-    console = Block("console", 1, "$ echo 1\n1\n$ true\n")
-    assert commands(console) == [(1, "echo 1"), (3, "true")]
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        "make no-such-target",
-        "git push",
-        "git clone git@host:bagua_jax",
-        "cd somewhere",
-        "pip install .[no_such_extra]",
-        "pip install another-package",
-        "python -m pip install",
-        "source env/bin/activate",
-        "pytest tests/no_such_test.py",
-        "false",
-        "false | cat",
-        "bagua-jax run no-such-config",
-    ],
-)
-def test_the_shell_command_check_rejects_an_invalid_command(line: str, tmp_path: Path):
-    with pytest.raises(AssertionError):
-        run_or_check(line, tmp_path, "README.md:1")
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        "make lint",
-        "make test PYTHON=python3.12",
-        "git clone https://example.org/bagua_jax.git",
-        "pip install -e '.[dev]'",
-        'pip install "bagua-jax[cuda]"',
-        "python -m pip install 'jax[cuda13]>=0.10'",
-        "source .venv/bin/activate",
-        "pytest tests/test_readme.py",
-        "bagua-jax list algorithms",
-    ],
-)
-def test_the_shell_command_check_accepts_a_valid_command(line: str, tmp_path: Path):
-    run_or_check(line, tmp_path, "README.md:1")

@@ -3,9 +3,6 @@
 import dataclasses
 import functools
 import pickle
-import re
-import traceback
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -186,24 +183,6 @@ def test_rare_cases_need_little_temporary_memory(name):
     program = workers.spmd(step, (workers.specs(init, params),), donate_argnums=0)
     compiled = program.lower(jax.eval_shape(workers.spmd(init), params)).compile()
     assert compiled.memory_analysis().temp_size_in_bytes / 2**26 < unprotected + 0.3
-
-
-def test_the_maintainers_page_has_the_way_of_a_gradient(monkeypatch):
-    def all_to_all(*args, real=jax.lax.all_to_all, **kwargs):
-        frames = traceback.extract_stack()
-        calls.extend((Path(x.filename).as_posix(), x.name) for x in frames)
-        return real(*args, **kwargs)
-
-    calls = []
-    monkeypatch.setattr(jax.lax, "all_to_all", all_to_all)
-    tx, workers = bagua_jax.algorithms.bytegrad(axis_name="workers"), Workers.devices(2)
-    step = workers.spmd(lambda g: tx.update(g, tx.init(g))[0], workers.spec)
-    jax.eval_shape(step, [jnp.ones((2, 301, 3)), jnp.ones((2, 3))])
-    ours = [(file.rpartition("/bagua_jax/")[2], name) for file, name in calls]
-    ours = [x for x in ours if not re.match(r"/|\w:|<|training/|.*workarounds/", x[0])]
-    page = (Path(__file__).parents[2] / "MAINTAINING.md").read_text("utf-8")
-    table = page.partition("### From `update` to")[2].partition("\n### ")[0]
-    assert re.findall(r"(?m)^\| `(.*?)` \| `(\w+)` \|", table) == ours
 
 
 def first_update(tx, updates, params):

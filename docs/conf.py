@@ -54,7 +54,7 @@ mathjax_path = "mathjax.js"
 SIDEBAR = {
     "Guide: your loop": "install your_script choose per_worker adopt local_training "
     "checkpoints",
-    "Guide: experiments": "own_task runs sweeps federated asynchrony theory",
+    "Guide: experiments": "own_task one_gpu runs sweeps federated asynchrony theory",
     "Tutorials": "tutorials/first_transform tutorials/first_comparison "
     "tutorials/notebook tutorials/first_study tutorials/paper tutorials/sites",
     "Reference": "api algorithms compressors configs commands errors glossary",

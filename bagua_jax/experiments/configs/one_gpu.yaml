@@ -1,5 +1,5 @@
 # Claim: None. The config compares DiLoCo, 4-bit streaming DiLoCo, 8-bit gradients and data parallel at equal tokens, with eight replicas of a decoder of GPT-2's size on one GPU.
-# Expected: unknown. The built-in text is only a trial; for a study, pass --task.token-files 'tokens/train_*.bin' --tokens 2e9. See docs/guide/one_gpu.md.
+# Expected: unknown. The built-in text is only a trial; for a study, pass --task.token-files 'tokens/train_*.bin' --tokens 2e9. See docs/one_gpu.md.
 # Cost: not measured. There are four runs of 300 steps, each step on 65,536 tokens.
 # Command: bagua-jax run one_gpu
 experiment: one_gpu

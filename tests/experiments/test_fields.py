@@ -38,7 +38,7 @@ VALUES = {
 """A value for each field that changes the step. A new field gets a row here."""
 
 OTHERS = {
-    *("task", "steps", "epochs", "rounds", "seconds"),  # what is trained, and how long
+    *("task", "steps", "epochs", "tokens", "rounds", "seconds"),  # what, and how long
     *("resume_from", "start_from"),  # the first state
     *("where", "overlap", "background"),  # the same numbers by another program
     *("eval_every", "eval_workers"),

@@ -130,7 +130,10 @@ def _mapped(
             if are_needed:
                 results = turns.run(forms.Body.of(traced), leaves)
             else:
-                results = eval_jaxpr(traced.jaxpr, traced.consts, *leaves)
+                try:
+                    results = eval_jaxpr(traced.jaxpr, traced.consts, *leaves)
+                except Exception:  # of a rule for vmap; the call shows the user's line
+                    return fn(*args)
         return jax.tree.structure(out).unflatten(results)
 
     for name, size in reversed([*axes.items()]):

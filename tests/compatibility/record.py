@@ -7,7 +7,8 @@
 ``structures.json.xz`` their structures and bytes in three dtypes, ``doors.msgpack.xz``
 the states of ``exchange_state`` and ``local_training``, ``wrapped.msgpack.xz`` those of
 wrappers, ``folders.json`` the names of its configs' folders,
-``runs.tar.xz`` its run folders, ``defaults.tar.xz`` runs whose defaults have changed
+``runs.tar.xz`` its run folders, ``language.tar.xz`` those of a decoder,
+``defaults.tar.xz`` runs whose defaults have changed
 since, ``sampled.tar.xz`` runs that sample clients, ``own.tar.xz`` users' own tasks and
 algorithms with their runs, ``places.tar.xz`` runs on devices and in several processes,
 and ``copies.tar.xz`` the copies of an elastic program's state. The dependencies of that
@@ -143,7 +144,7 @@ if __name__ == "__main__":
         importlib.import_module("stored_runs").record(folder)
         importlib.import_module("stored_runs").record_defaults(folder)
         # In a new process, because commands make their devices before JAX starts.
-        for name in ("sampled_runs.py", "own_runs.py", "places.py"):
+        for name in ("sampled_runs.py", "language_runs.py", "own_runs.py", "places.py"):
             script = Path(__file__).with_name(name)
             subprocess.run([sys.executable, script, folder], check=True)
         importlib.import_module("island_stores").record(folder / "islands.tar.xz")

@@ -115,7 +115,7 @@ def test_a_gpu_gets_cudnn_for_even_windows_and_its_host_runs_too(window, monkeyp
     gradient = jax.value_and_grad(lambda *args: MODEL.loss(*args))
     used = operations(gradient, params, tokens)
     assert ("dot_product_attention_bwd_wrapper" in used) == (window == 10)
-    assert jax.jit(gradient)(params, tokens)[0] == pytest.approx(expected, rel=1e-2)
+    assert jax.jit(gradient)(params, tokens)[0] == pytest.approx(float(expected), 1e-2)
 
 
 def test_layers_are_recomputed_only_if_the_memory_is_short():

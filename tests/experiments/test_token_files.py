@@ -160,6 +160,7 @@ def test_ten_billion_tokens_cost_no_memory_and_no_reading(tmp_path, monkeypatch)
 
 def test_an_edit_of_large_files_is_noticed_without_reading_them(lab, monkeypatch):
     monkeypatch.setattr(files, "_MAX_UNSKIMMED_BYTES", 0)
+    monkeypatch.setattr(files, "_hash_file", lambda path, *_: pytest.fail(path))
     path = lab.root / "a.npy"
     np.save(path, np.tile(TOKENS, 10))
     fields = FIELDS | {"task": name_of(path), "steps": 2}

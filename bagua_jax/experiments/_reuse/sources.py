@@ -11,7 +11,7 @@ import contextlib
 import dataclasses
 import hashlib
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -67,7 +67,7 @@ def current(run: Run, task: Task) -> Digests:
 
 
 def _with_named(run: Run, read: Digests) -> Digests:
-    code, data = named(run.identity)
+    code, data = named(run.identity, without=read)
     data |= read
     if len(data) > _MAX_LISTED:
         data = dict(_by_folder(data))
@@ -103,11 +103,12 @@ def caches(files: Files) -> Digests:
     return _relative({path: _digests.of_file(path) for path in paths})
 
 
-def named(settings: Any) -> tuple[Digests, Digests]:
+def named(settings: Any, without: Container[str] = ()) -> tuple[Digests, Digests]:
     """Digest the code and the files that settings name, without running them."""
     texts = dict.fromkeys(own_code.texts_in(settings))
     paths = (os.path.abspath(str(_paths.expand(text))) for text in texts)
-    data = {path: _digests.of_file(path) for path in paths if os.path.isfile(path)}
+    files = (path for path in paths if path not in without and os.path.isfile(path))
+    data = {path: _digests.of_file(path) for path in files}
     return _code.digests(own_code.own_names(settings)), data
 
 
@@ -205,7 +206,7 @@ def upgrade(run: Run) -> None:
 def current_times(run: Run, task: Task) -> Times:
     """Return when the large files of a run were last written."""
     files = files_of(run, task)
-    _, data = named(run.identity)
+    _, data = named(run.identity, without=files.read)
     read = data | files.read
     return _times_of({k: x for k, x in read.items() if k not in files.written})
 

@@ -73,6 +73,7 @@ class Windows:
 
     Attributes:
         ends: [files] the number of rows up to the end of each file.
+        paths: of the files.
     """
 
     dtype = np.dtype(np.int32)
@@ -81,6 +82,7 @@ class Windows:
     def __init__(self, stretches: Sequence[Stretch], length: int, vocabulary: int):
         self.ends = np.cumsum([x.count // length for x in stretches], dtype=np.int64)
         self.shape = int(self.ends[-1]), length
+        self.paths = [str(x.path) for x in stretches]
         self._stretches = stretches
         self._vocabulary = vocabulary
 

@@ -13,6 +13,7 @@ import numpy as np
 import optax
 
 from bagua_jax._internal import precision
+from bagua_jax.experiments._digests import files as digests
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.tasks import _chunks
 from bagua_jax.experiments.tasks._corpus import Corpus, read_corpus
@@ -441,6 +442,7 @@ def _data_of_corpus(corpus: Corpus, window: int, seed: int, workers: int) -> Dat
 
 def _data_of_files(train: Windows, test: Windows, seed: int, workers: int) -> Data:
     del seed, workers
+    digests.skim([*{*train.paths, *test.paths}])  # the test windows are read here
     some = np.linspace(0, len(test) - 1, min(len(test), _TEST_WINDOWS)).astype(int)
     labels: Any = Labels(train.ends)
     data = Data({"text": train}, labels, {"text": test[some]})

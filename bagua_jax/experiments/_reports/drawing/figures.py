@@ -267,8 +267,9 @@ def _set_log_x_axis(panel: Any, unit: str) -> None:
     from matplotlib import ticker
 
     shared = panel.get_shared_x_axes().get_siblings(panel)
-    decades = _decades([line.get_xdata() for own in shared for line in own.get_lines()])
-    panel.set_xscale("log")
+    costs = [np.asarray(line.get_xdata()) for own in shared for line in own.get_lines()]
+    decades = _decades([x[x > 0] for x in costs])  # steps before an exchange cost 0
+    panel.set_xscale("log", nonpositive="mask")
     _set_log_ticks(panel.xaxis, ticker.EngFormatter(unit), decades < 1.7)
     if decades > 4:  # labels at every decade would overlap
         panel.xaxis.set_major_locator(ticker.LogLocator(numticks=5))

@@ -82,7 +82,7 @@ class Figure(NamedTuple):
             panels[0].set_title(
                 "Mean loss of the workers, with its running median", y=1
             )
-            panels[1].set_title("Evaluation of the averaged model", y=1)
+            panels[1].set_title("Evaluation of the averaged or outer model", y=1)
             figure.suptitle(drawable(self.title), fontsize=10)
             _arrange(figure, figure.legend(loc="lower center", ncols=columns))
             for path in self.paths:

@@ -4,6 +4,7 @@ import json
 import math
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 
 import cudnn_on_cpu
@@ -32,10 +33,13 @@ def test_the_ways_that_are_timed_have_equal_results():
         np.testing.assert_allclose(others, [first] * 2, atol=1e-5)
 
 
-@pytest.mark.release_except("learned bias-exchange=", "learned bias-local_training")
-@pytest.mark.parametrize("way", attention.WAYS)
-@pytest.mark.parametrize("layer", attention.OPTIONS)
-def test_simulated_workers_take_cudnn_through_each_way_in(layer, way, monkeypatch):
+@pytest.mark.filterwarnings("ignore:.*without compression. bias")
+@pytest.mark.release_except("exchange=-learned bias")
+@pytest.mark.parametrize(
+    ("way", "layer"),
+    [x for x in product(attention.WAYS, attention.OPTIONS) if x != attention.REFUSED],
+)
+def test_simulated_workers_take_cudnn_through_each_way_in(way, layer, monkeypatch):
     cudnn_on_cpu.install(monkeypatch.setattr)
     error = attention.error(attention.WAYS[way], Workers.simulate(4), layer)
     assert error < attention.TOLERANCE

@@ -66,9 +66,12 @@ def _own_step(workers: Workers, loss: Callable, batch: Any) -> Any:
 
 def _exchanged(workers: Workers, loss: Callable, batch: Any, fsdp: bool = False) -> Any:
     params = _placed(workers, _PARAMS, P(AXIS) if fsdp else P())
-    shardings = jax.tree.map(lambda x: x.sharding, params) if fsdp else None
-    exchange = compressors.blockwise(8, 128)
-    gradient = bagua_jax.grad(loss, workers, exchange=exchange, shardings=shardings)
+    codec = compressors.blockwise(8, 128)
+    options: dict[str, Any] = {"exchange": codec}
+    if fsdp:
+        options["shardings"] = jax.tree.map(lambda x: x.sharding, params)
+        options["gather_weights"] = codec
+    gradient = bagua_jax.grad(loss, workers, **options)
     return jax.jit(gradient)(params, batch)
 
 
@@ -90,6 +93,8 @@ WAYS = {
     "local_training": _local,
     "local_training for a worker": functools.partial(_local, written_for="worker"),
 }
+REFUSED = "local_training", "learned bias"
+"""It cannot tell that the kernel only adds up the rows' gradients of the bias."""
 WAYS_ON_A_MESH = WAYS | {"FSDP": functools.partial(_exchanged, fsdp=True)}
 
 

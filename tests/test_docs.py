@@ -351,7 +351,7 @@ def unknown(line: str) -> list[str]:
             if command not in COMMANDS:
                 missing.append(command)
             else:
-                named = re.findall(r"(?<!\S)--[a-z][\w.-]*", rest)
+                named = re.findall(r"(?<!\S)--(?!task\.)[a-z][\w.-]*", rest)
                 missing += [flag for flag in named if flag not in flags(command)]
     return missing
 

@@ -80,6 +80,7 @@ def test_the_score_changes_only_at_exchanges(lab, name):
     assert (np.flatnonzero(np.diff(paid)) + 1).tolist() == [4, 8]
 
 
+@pytest.mark.filterwarnings("ignore:.*has no effect in a run of 3 steps")
 def test_diloco_scores_the_outer_model_of_its_equations(lab):
     problem = theory.quadratic(4, [[0.5], [1.0], [1.0], [2.0]], zeta=1.0, sigma=0.0)
     run = train(lab, DILOCO, 11, problem, batch_size="full")
@@ -159,7 +160,7 @@ def normed():
 def test_batch_statistics_are_those_of_the_last_exchange(lab, where):
     run = train(lab, DILOCO, 7, normed(), where=where)
     assert scores(run)[7] == scores(run)[4] != scores(run)[3] == scores(run)[0]
-    variables = {"params": run.model(), **run.model_state()}
+    variables = {"params": run.model(), **run.model("state")}
     loss = jnp.mean((Normed().apply(variables, X, False).ravel() - Y) ** 2)
     assert loss == pytest.approx(run.summary["eval/loss"], rel=1e-4)
 

@@ -11,6 +11,7 @@ tokens: 19660800
 batch_size: 8
 compute: bfloat16
 seed: 0
+eval_every: 60
 eval_workers: false
 keep_checkpoints: 1
 clip_before: 1.0

@@ -74,7 +74,8 @@ class Finished(NamedTuple):
     ) -> Any:
         """Read the model that the run's final metrics are of.
 
-        That is the mean of the workers' models, or the server's model. With a
+        That is the outer model as of the last exchange, or the server's model. If the
+        algorithm has neither, it is the mean of the workers' models. With a
         schedule-free optimizer it is the average that the evaluation has used. The task
         gives the types of its tree, so import a custom task's module first. Dicts and
         lists also come without it, and tuples then become lists.

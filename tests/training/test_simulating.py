@@ -132,7 +132,7 @@ def by_local_training(workers, loss):
     )
     batch = np.concatenate(BATCHES)
     state = step(step.init(jax.tree.map(jnp.array, PARAMS), batch), batch)
-    return jax.tree.map(lambda x, rows: x[None] - rows, PARAMS, state)
+    return jax.tree.map(lambda x, rows: x[None] - rows, PARAMS, state["each"])
 
 
 WAYS = {

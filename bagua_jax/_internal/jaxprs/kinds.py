@@ -130,7 +130,7 @@ _ORDINARY |= IDENTITIES | RETYPINGS | {"custom_vmap_call"}
 _ORDINARY |= _names("all_gather_invariant reduce_scatter geqp3 geqrf")
 _ORDINARY |= _names("addupdate freeze new_ref check debug_callback debug_print")
 _ORDINARY |= _names("from_edtype to_edtype random_clone random_unwrap random_wrap")
-_ORDINARY |= _names("dce_sink random_gamma_grad random_poisson raw_bits")
+_ORDINARY |= _names("dce_sink platform_index random_gamma_grad random_poisson raw_bits")
 # Under vmap, all rows would draw from the state of the first.
 _ORDINARY -= _names("rng_bit_generator rng_uniform")
 

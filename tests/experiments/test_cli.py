@@ -670,7 +670,8 @@ def test_the_check_flag_lists_what_would_run_and_writes_nothing(lab):
     before = sorted(lab.root.rglob("*"))
     status, out, err = lab.run("--check", algorithms=["bytegrad", "decentralized"])
     assert (status, err) == (0, "")
-    done, to_do = out.splitlines()
+    *sizes, done, to_do = out.splitlines()
+    assert sizes[0].startswith("bytegrad, decentralized: ") and "parameters" in sizes[0]
     assert done == f"{lab.folder('bytegrad')}: finished"
     assert "/small/decentralized-" in to_do and to_do.endswith("-s0: to run")
     assert sorted(lab.root.rglob("*")) == before

@@ -45,7 +45,8 @@ def totals(table: Mapping[str, Any], costs: Sequence[float]) -> np.ndarray:
     >>> order = packed(np.array([0, 1, 0, 1, 0]))
     >>> totals({"order": order, "warmup_steps": 0, "period": 2}, [0, 8]).tolist()
     [0.0, 4.0, 8.0, 12.0, 16.0, 16.0]
-    >>> totals(stepwise({"order": order, "warmup_steps": 0, "period": 2}), [0, 8])
+    >>> totals({"order": order, "is_stepwise": True, "warmup_steps": 0, "period": 2},
+    ...        [0, 8])
     array([ 0.,  0.,  8.,  8., 16., 16.])
     """
     exact = np.r_[0, np.cumsum(np.take(costs, order_of(table)), dtype=float)]

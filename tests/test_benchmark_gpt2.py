@@ -58,7 +58,7 @@ def facts(gpt2):
     }
 
 
-@pytest.mark.release_except("fsdp")
+@pytest.mark.release
 @pytest.mark.parametrize("case", ["exact", "fsdp"])
 def test_exact_cases_have_the_loss_of_pytorch(gpt2, data, case, monkeypatch):
     """The expected value is that of Hugging Face's model under PyTorch's DDP."""

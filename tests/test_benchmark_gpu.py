@@ -23,6 +23,7 @@ def test_a_wrong_or_missing_result_fails():
     assert [row["verdict"] for row in found] == [rows.PASSED, *[rows.FAILED] * 4]
 
 
+@pytest.mark.release
 def test_the_ways_that_are_timed_have_equal_results():
     (x,), ways = choices.top_k(3, 5000)
     right = np.sort(np.argsort(-np.abs(x))[:, :50])

@@ -45,7 +45,7 @@ OPENINGS = {
 }
 
 
-@pytest.mark.release_except("tutorials/*")
+@pytest.mark.release
 @pytest.mark.parametrize("name", OPENINGS)
 def test_the_first_example_of_a_page_runs_in_a_fresh_python(name, tmp_path):
     code = OPENINGS[name]
@@ -73,6 +73,7 @@ sys.exit(failed > 0 or tried == 0)
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "name",
     [
@@ -114,6 +115,7 @@ def test_quoted_error_messages_exist():
         assert any(all(x in message for x in parts) for message in messages), quote
 
 
+@pytest.mark.release
 def test_the_learner_in_the_islands_tutorial_runs_and_resumes(
     tmp_path, monkeypatch, capsys
 ):
@@ -126,6 +128,7 @@ def test_the_learner_in_the_islands_tutorial_runs_and_resumes(
         assert f"learner 0 begins with version {begun}\n" in capsys.readouterr().out
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", TUTORIALS)
 def test_a_tutorial_prints_its_documented_output(name, tmp_path):
     """Run the blocks in order; a block that starts with a file name runs separately."""
@@ -196,9 +199,7 @@ PROGRAMS = [
 ]
 
 
-@pytest.mark.release_except(
-    "your_script.md-*", "per_worker.md-*", "local_training.md-*"
-)
+@pytest.mark.release
 @pytest.mark.parametrize(("page", "name"), PROGRAMS)
 def test_a_program_prints_the_output_that_its_page_shows(page, name, tmp_path):
     printed = paste(tmp_path, page.code(name), gpus=1)

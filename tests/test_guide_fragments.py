@@ -51,7 +51,7 @@ def saver():
 # --- checkpoints.md ---
 
 
-@pytest.mark.release_except("local-training-*", "pmap-exact-*")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "cell"),
     [

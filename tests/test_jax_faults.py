@@ -275,6 +275,7 @@ def start(function, seconds):
 """
 
 
+@pytest.mark.release
 @fault(
     "training._local.arrays.transfers.receipt, which adds operations to small programs"
 )

@@ -60,6 +60,7 @@ def unknown(names: list[str]) -> list[str]:
     return ran.stdout.splitlines()
 
 
+@pytest.mark.release
 def test_dotted_names_in_pages_and_docstrings_work_after_importing_the_package():
     wrong = ["bagua_jax.nothing", "bagua_jax.saving.nothing", "bagua_jax.workers"]
     programs = [*(ROOT / "bagua_jax").rglob("*.py"), *ROOT.glob("experiments/*.py")]

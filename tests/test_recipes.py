@@ -76,7 +76,7 @@ def test_the_recipes_page_is_up_to_date_and_lists_every_program():
     assert written == PAGE["page"](), "run `python docs/recipes`"
 
 
-@pytest.mark.release_except("jit", "fsdp")
+@pytest.mark.release
 @pytest.mark.parametrize("name", [x for x in PAGE["ORDER"] if x != "gpt2"])
 def test_recipe_matches_the_plain_program(name, monkeypatch):
     """A recipe saves bytes at similar losses. Uncompressed, its losses are equal."""

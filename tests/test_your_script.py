@@ -198,7 +198,7 @@ def test_the_table_has_thirty_cells_and_uses_every_edit():
     assert len(CELLS) == 30 and used == EDITS.keys()
 
 
-@pytest.mark.release_except("bytegrad-pmap", "decentralized-shard_map")
+@pytest.mark.release
 @pytest.mark.parametrize("name", CELLS)
 def test_a_cell_trains_restarts_and_sends_less(name, tmp_path):
     adam = "optax.adam(1e-3)"
@@ -237,7 +237,7 @@ EXACT = {
 }
 
 
-@pytest.mark.release_except("bytegrad-pmap", "local_sgd-shard_map", "local_sgd-jit")
+@pytest.mark.release
 @pytest.mark.parametrize("name", [x for x in CELLS if x.partition("-")[0] in EXACT])
 def test_the_check_prints_the_report_of_the_page_for_each_kind_of_step(name, capsys):
     loop, edits, _ = CELLS[name]
@@ -276,6 +276,7 @@ def test_the_check_takes_a_step_with_its_state_in_parts():
         assert said.startswith(verdict), said
 
 
+@pytest.mark.release
 def test_with_bfloat16_eight_bits_can_be_equal_and_a_cast_saves_nothing():
     workers = bagua_jax.Workers.on(
         Script("jit", [], "bytegrad()", "optax.sgd(1)").mesh, "data"

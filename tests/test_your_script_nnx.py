@@ -127,7 +127,7 @@ def train(model: str, loop: str) -> tuple[float, float]:
     return sent, np.mean(logits.argmax(1) == np.asarray(y).argmax(1))
 
 
-@pytest.mark.release_except("exchange-nnx")
+@pytest.mark.release
 @pytest.mark.parametrize("model", [PLAIN, NNX], ids=["plain", "nnx"])
 @pytest.mark.parametrize(
     ("loop", "diff", "share"),

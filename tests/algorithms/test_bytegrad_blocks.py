@@ -25,7 +25,7 @@ def averaged(x):
     return np.concatenate([rounded(np.mean([*map(rounded, p)], 0)) for p in parts])
 
 
-@pytest.mark.release_except("2")
+@pytest.mark.release
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 def test_small_elements_and_zeros_arrive_as_in_numpy(n):
     rng = np.random.default_rng(n)
@@ -61,6 +61,7 @@ def later(*values):
     return pytest.param(*values, marks=pytest.mark.release)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("shape", "platform"),
     [
@@ -104,6 +105,7 @@ def test_a_nan_stays_in_its_array(dtype):
     assert all(x.dtype == dtype for x in means)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("block", [128, 2**31 - 1])
 def test_short_arrays_send_no_padding(block):
     sizes = [8 * 2**14, *[8 * 10] * 20, *[1] * 24]

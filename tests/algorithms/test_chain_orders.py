@@ -137,6 +137,7 @@ DECAYS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", DECAYS)
 def test_a_decay_changes_no_verdict(name):
     decay = DECAYS[name]

@@ -94,7 +94,7 @@ def without_work(compressor):
     )
 
 
-@pytest.mark.release_except("zero_one_adam")
+@pytest.mark.release
 @by_label
 def test_registered_compressors_get_the_verdict_of_their_class(user):
     # The fraction of each vector that is compressed.
@@ -213,7 +213,7 @@ ONE_BIT = ("one_bit_adam", "zero_one_adam", "one_bit_lamb")
 PUBLISHED = {(name, "delta <= 0") for name in ONE_BIT}
 
 
-@pytest.mark.release_except("one_bit_adam")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["choco_sgd", "diloco", "one_bit_adam"])
 def test_refused_compressors_really_diverge(name):
     """A refused compressor does diverge if false facts get it past the check."""

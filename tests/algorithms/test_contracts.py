@@ -156,6 +156,7 @@ def test_a_state_from_outside_the_axis_serves_a_single_worker(row):
     chex.assert_trees_all_equal_structs(state, after)
 
 
+@pytest.mark.release
 def test_bytegrad_under_pmap_matches_simulated_workers():
     (row, *_) = [row for row in ROWS if row.algorithm == "bytegrad"]
     tx = row.chain(AXIS)
@@ -200,7 +201,7 @@ def test_decentralized_without_gradients_converges_to_the_initial_mean(row):
 OPTIMIZERS = [row for row in ONE_EACH if alg.REGISTRY[row.algorithm].is_optimizer]
 
 
-@pytest.mark.release_except("zero_one_adam*")
+@pytest.mark.release
 @pytest.mark.parametrize("row", OPTIMIZERS, ids=ids(OPTIMIZERS))
 def test_a_learning_rate_can_be_injected(row):
     """An injected learning rate can change between steps without recompiling."""

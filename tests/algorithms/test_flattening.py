@@ -20,7 +20,7 @@ def test_the_docstring_lists_the_algorithms_that_work_per_leaf():
         assert (f"``{name}``" in bagua_jax.flattened.__doc__) == entry.by_leaf
 
 
-@pytest.mark.release_except("low_precision_decentralized")
+@pytest.mark.release
 @pytest.mark.parametrize("row", ALIKE, ids=table.ids(ALIKE))
 def test_flattening_does_not_change_training(row):
     """Algorithms that work per element or per bucket are not changed by flattening."""
@@ -104,6 +104,7 @@ def test_flattened_updates_match_unflattened_ones_for_bfloat16_gradients():
     chex.assert_trees_all_close(found, expected, atol=1e-6)
 
 
+@pytest.mark.release
 def test_flattened_refuses_invalid_states_arguments_and_leaves():
     exact = alg.one_bit_adam(0.1, axis_name=AXIS)
     grads = tree(2)

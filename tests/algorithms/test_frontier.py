@@ -31,7 +31,7 @@ def before(*transforms):
     return optax.chain(optax.sgd(LR), *transforms)
 
 
-@pytest.mark.release_except("0.5")
+@pytest.mark.release
 @pytest.mark.parametrize("beta", [0.0, 0.5, 0.9])
 def test_the_stability_limit_of_eager_diloco_with_many_workers(beta):
     """Eager DiLoCo is stable if eta^2 beta^2 + eta (1 - beta^2) < 1 - beta.
@@ -194,7 +194,7 @@ REDUCTIONS = {
 }
 
 
-@pytest.mark.release_except("noloco with*")
+@pytest.mark.release
 @pytest.mark.parametrize("name", REDUCTIONS)
 def test_special_cases_match_simpler_algorithms(name):
     same(*REDUCTIONS[name])
@@ -265,6 +265,7 @@ class TestNoiseOfSmallBatches:
         assert self.rest(smooth, 0.05) < 0.015
 
 
+@pytest.mark.release
 def test_chained_sparta_averages_some_parameters_and_diloco_all():
     """In a chain, sparta averages a few parameters per step and diloco all, rarely."""
     tx = lambda: optax.chain(  # noqa: E731
@@ -277,7 +278,7 @@ def test_chained_sparta_averages_some_parameters_and_diloco_all():
     assert 0.25 < np.mean(spread[2::4] < 1e-12) < 0.45
 
 
-@pytest.mark.release_except("devices")
+@pytest.mark.release
 @pytest.mark.parametrize("place", [Workers.simulate, Workers.devices])
 def test_demo_with_delayed_gradients_applies_updates_one_step_late(place):
     """Chaining delayed_gradients applies each update one step late, as Psyche does."""
@@ -372,7 +373,7 @@ def test_the_muloco_recipe_matches_the_step_size_of_the_original_code(config, la
         np.testing.assert_allclose(x, [theta, theta], atol=1e-4)
 
 
-@pytest.mark.release_except("None")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "outer", [None, optax.chain(optax.clip_by_global_norm(1.0), optax.adam(0.1))]
 )

@@ -84,7 +84,7 @@ reducible = [("simulate", row) for row in ONE_EACH if row.plain is not None]
 reducible += [("devices", row) for _, row in reducible[::5]]
 
 
-@pytest.mark.release_except("simulate-low_precision_decentralized")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "row"), reducible, ids=[f"{kind}-{row.id}" for kind, row in reducible]
 )
@@ -165,7 +165,7 @@ def frozen_adam(b, steps: int, options):
     return jax.tree.map(leaf, params())
 
 
-@pytest.mark.release_except("0.01-4")
+@pytest.mark.release
 @pytest.mark.parametrize("n", [1, 4])
 @pytest.mark.parametrize("decay", [0.0, 0.01])
 def test_qadam_with_identity_is_adam_with_a_frozen_variance(n, decay):
@@ -181,7 +181,7 @@ def test_qadam_with_identity_is_adam_with_a_frozen_variance(n, decay):
     assert_close_to_all(workers, row, x, frozen_adam(targets(n), 40, options), 2e-5)
 
 
-@pytest.mark.release_except("0.01")
+@pytest.mark.release
 @pytest.mark.parametrize("decay", [0.0, 0.01])
 def test_qadam_warm_up_is_optax_adamw(decay):
     """The results match for all warm-up steps, including the last one."""
@@ -244,6 +244,7 @@ def test_low_precision_mixing_with_identity_is_full_precision(name):
         np.testing.assert_allclose(low, full, atol=1e-6)
 
 
+@pytest.mark.release
 def test_low_precision_decentralized_with_identity_is_decentralized():
     """With exact replicas, the step is x' = W x + u on any symmetric graph.
 

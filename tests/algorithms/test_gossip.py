@@ -580,6 +580,7 @@ def test_nodes_of_a_hierarchy_act_as_workers(name):
     assert_nodes_act_as_workers(BETWEEN_NODES[name])
 
 
+@pytest.mark.release
 def test_streaming_diloco_over_a_hierarchy_matches_flat_workers():
     row = Row("streaming_diloco", {"local_steps": 3, "fragments": 2})
     flat = run(Workers.simulate(8), row, steps=12)[0]
@@ -589,6 +590,7 @@ def test_streaming_diloco_over_a_hierarchy_matches_flat_workers():
         np.testing.assert_allclose(one, other, rtol=0, atol=2e-6)
 
 
+@pytest.mark.release
 def test_many_bits_over_a_hierarchy_match_decentralized():
     """The devices of a node are averaged before mixing, then take their own steps."""
     workers = Workers.simulate((2, 4))

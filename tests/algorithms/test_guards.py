@@ -75,7 +75,7 @@ RUNS = [(row, "simulate", DTYPES[i % 3]) for i, row in enumerate(SIMULATED)]
 RUNS += [(row, "devices", jnp.float32) for row in ONE_EACH[::6]]
 
 
-@pytest.mark.release_except("marina-compressor=qsgd*")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("row", "place", "dtype"),
     RUNS,

@@ -207,6 +207,7 @@ RIGHT = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", WRONG)
 def test_a_chain_in_the_wrong_order_is_refused_in_every_call(name):
     tx, message = WRONG[name]
@@ -215,6 +216,7 @@ def test_a_chain_in_the_wrong_order_is_refused_in_every_call(name):
             trace(tx)
 
 
+@pytest.mark.release
 def test_an_optimizer_with_a_line_search_is_found():
     def searching(*parts):
         tx = chain(*parts)
@@ -248,6 +250,7 @@ def test_opaque_sam_may_wrap_the_exchange():
     np.testing.assert_allclose(updates, [0.1 * 1.5 * 2] * 2, rtol=1e-6)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", RIGHT)
 def test_a_chain_in_the_right_order_is_silent(name):
     chex.assert_tree_shape_prefix(trace(RIGHT[name]), (N,))

@@ -33,7 +33,7 @@ def sent(tx):
     return wire.count(step.lower(grads).compile()).bytes_per_worker
 
 
-@pytest.mark.release_except("dion")
+@pytest.mark.release
 @pytest.mark.parametrize("name", METHODS)
 def test_the_advised_wrapper_saves_bytes(name):
     with pytest.warns(UserWarning, match=rf"{name}: .*\(128, 64, 3, 3\) is poorly"):

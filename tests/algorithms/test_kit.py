@@ -70,6 +70,7 @@ def tracking(*, axis_name, recovers=True):
     return gradients.transform("tracking", init, step, axis_name, **options)
 
 
+@pytest.mark.release
 def test_the_check_of_a_restart_fails_without_recover_and_names_that_cure():
     name = checks.a_restart_from_one_device_converges.__name__
     only = {"workers": [3], "skip": {x.__name__ for x in testing.CHECKS} - {name}}
@@ -93,6 +94,7 @@ def loop_of(n, tx):
     return loop, lambda state: loop.step(state, targets)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("gone", [(), (2,)])
 def test_recover_also_mends_a_resized_state(gone):
     tx = tracking(axis_name=AXIS)
@@ -103,6 +105,7 @@ def test_recover_also_mends_a_resized_state(gone):
     np.testing.assert_allclose(h_i.mean(0), h, atol=1e-6)
 
 
+@pytest.mark.release
 def test_a_state_from_before_recover_was_added_goes_on():
     loop, step = loop_of(3, tracking(axis_name=AXIS, recovers=False))
     state = step(loop.init())
@@ -160,8 +163,8 @@ TEMPORARY = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.skipif(jax.__version_info__ < (0, 12), reason="another compiler")
-@pytest.mark.release_except("powersgd")
 @pytest.mark.parametrize("name", TEMPORARY)
 def test_rare_cases_need_little_temporary_memory(name):
     options, unprotected = TEMPORARY[name]

@@ -45,7 +45,7 @@ def error(x, rows):
     return np.mean((x - TARGET)[rows] ** 2) / 0.3**2
 
 
-@pytest.mark.release_except("bytegrad", "diloco", "one_bit_adam", "powersgd")
+@pytest.mark.release
 @pytest.mark.parametrize("row", ONE_EACH, ids=lambda row: row.algorithm)
 def test_late_rows_learn_about_as_well_as_early_ones(row):
     x = trained(row.chain(AXIS))
@@ -53,6 +53,7 @@ def test_late_rows_learn_about_as_well_as_early_ones(row):
     assert error(x, LATE) < max(0.5, 1.5 * error(x, EARLY))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", FROZEN_VARIANCE)
 def test_with_a_frozen_variance_late_rows_learn_and_unused_ones_stay(name):
     rate = 1e-3 if name == "zero_one_adam" else 3e-3

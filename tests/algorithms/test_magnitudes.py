@@ -40,6 +40,7 @@ def test_updates_have_the_magnitude_of_gradients(name):
         np.testing.assert_array_equal(found / scale, due)
 
 
+@pytest.mark.release
 def test_orthonormal_steps_do_not_depend_on_large_gradients():
     """Tiny gradients are not tested: epsilon affects them, as in the original Dion."""
     tx = alg.dion(0.1, axis_name="workers", weight_decay=0.0)

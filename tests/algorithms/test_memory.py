@@ -140,6 +140,7 @@ def test_int8_residuals_are_unbiased_and_keep_nans():
     assert np.isnan(bad(jax.random.key(0)).worker).all()
 
 
+@pytest.mark.release
 def test_resizing_keeps_the_mean_of_int8_residuals():
     def loop_of(n):
         tx = alg.compressed_mean(

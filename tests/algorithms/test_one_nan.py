@@ -63,15 +63,14 @@ def assert_recovers(tx):
         assert abs(x["w"].mean() - clean) < 0.1 * abs(2 - clean), step
 
 
-@pytest.mark.release_except(
-    "acco*", "delayed_gradients*", "ef21-*", "marina*", "powersgd*", "zero_one_adam*"
-)
+@pytest.mark.release
 @pytest.mark.parametrize("row", ON_GRADIENTS, ids=ids(ON_GRADIENTS))
 def test_one_bad_gradient_costs_one_step(row):
     optimizer = optax.apply_if_finite(optax.sgd(0.03, momentum=0.5), 5)
     assert_recovers(row.chain(AXIS, inner=optimizer))
 
 
+@pytest.mark.release
 def test_qadam_freezes_a_corrected_variance_if_its_last_exact_step_is_bad():
     run = training(algorithms.qadam(1e-4, axis_name=AXIS, warmup_steps=20))
     np.testing.assert_allclose(run(19, np.nan)[1].nu["b"], 1.85**2, rtol=0.06)
@@ -99,6 +98,7 @@ def own_momentum(*, axis_name):
     return optax.chain(algorithms.bytegrad(axis_name=axis_name), optax.ema(0.5))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("make", [own_feedback, own_momentum])
 def test_a_custom_algorithm_recovers(make):
     if make is own_momentum:  # it uses no helper but the decorator

@@ -94,6 +94,7 @@ def result_and_bytes(mapped, *args):
 # --- vmap inside pmap ---
 
 
+@pytest.mark.release
 @each_of(CASES, "one_bit_adam", "stochastic_gradient_push", "marina")
 def test_vmap_inside_pmap_equals_nodes_of_devices_in_numbers_and_bytes(name):
     """Such programs copy the whole state along both axes, and so its step counter."""
@@ -117,6 +118,7 @@ def test_vmap_inside_pmap_equals_nodes_of_devices_in_numbers_and_bytes(name):
     assert 0 < sent.bytes_per_worker <= 1.02 * 2 * between
 
 
+@pytest.mark.release
 @each_of(["qadam", "noloco"], "qadam")
 def test_seeds_under_an_unnamed_vmap_keep_their_bytes_and_their_own_counters(name):
     tx = CASES[name].chain("device")
@@ -150,6 +152,7 @@ def test_a_mapped_switch_has_the_values_and_derivatives_of_each_member():
 # --- init in the middle of a round ---
 
 
+@pytest.mark.release
 @each_of(WITH_OWN_MODELS, "streaming_diloco", "low_precision_decentralized", *TAUGHT)
 def test_workers_meet_after_an_init_at_their_own_weights(name):
     """They end as close together as after a common start."""
@@ -162,6 +165,7 @@ def test_workers_meet_after_an_init_at_their_own_weights(name):
     assert again < 1.5 * usual + 1e-4
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("owners", [0, (2, 2)])
 def test_nodes_meet_after_an_init_at_their_own_weights(owners):
     workers = Workers.devices((2, 2))
@@ -182,6 +186,7 @@ def test_noloco_keeps_the_outer_model_of_each_worker():
     assert jax.jit(step)(jnp.array([1.0, 3.0])).tolist() == [1, 3]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("place", [jax.vmap, jax.pmap])
 @pytest.mark.parametrize(
     ("message", "copy"),
@@ -230,6 +235,7 @@ def assert_no_derivative(function):
             jax.eval_shape(derivative(function), 1.0)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "make", "options", "count"),
     [
@@ -288,6 +294,7 @@ def test_a_taught_method_passes_check_algorithm(name):
     )
 
 
+@pytest.mark.release
 @each_of(TAUGHT, "locodl")
 def test_a_taught_method_keeps_weights_that_are_loaded_late(name):
     train = simulation(CASES[name].chain(), 12)

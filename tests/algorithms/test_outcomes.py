@@ -21,7 +21,7 @@ def workers(row):
     return 8 if row.algorithm == "adasum" else 6  # it needs a power of two
 
 
-@pytest.mark.release_except("exact_diffusion", "qadam")
+@pytest.mark.release
 @every_algorithm
 def test_a_long_float32_run_ends_near_float64_and_does_not_climb(row):
     if reason := CLIMBING.get(row.algorithm):
@@ -32,7 +32,7 @@ def test_a_long_float32_run_ends_near_float64_and_does_not_climb(row):
         _outcomes.require_a_steady_long_run(row.case.chain, workers(row))
 
 
-@pytest.mark.release_except("exact_diffusion", "qadam")
+@pytest.mark.release
 @every_algorithm
 def test_no_update_explodes_with_uneven_gradients(row):
     _outcomes.require_bounded_updates(row.case.chain(), workers(row))
@@ -55,11 +55,13 @@ def textbook_diffusion(*, axis_name):
     return optax.GradientTransformation(lambda params: params, update)
 
 
+@pytest.mark.release
 def test_check_algorithm_finds_rounding_that_piles_up():
     with pytest.raises(AssertionError, match=r"1 of 2 .*\nlong_run \(n = 6\).*float32"):
         testing.check_algorithm(textbook_diffusion, "weight", workers=[], outcomes=True)
 
 
+@pytest.mark.release
 def test_check_algorithm_finds_the_huge_steps_of_a_frozen_variance():
     options = {"learning_rate": 1e-3, "revise_variance": False}
     with pytest.raises(

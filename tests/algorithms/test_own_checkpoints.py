@@ -55,7 +55,7 @@ def assert_same(found, expected):
     chex.assert_trees_all_equal(states.plain(found), states.plain(expected))
 
 
-@pytest.mark.release_except("first-*")
+@pytest.mark.release
 @pytest.mark.parametrize("name", CASES)
 def test_flax_orbax_and_pickle_restore_a_train_state(name, tmp_path):
     tx = CASES[name].chain("data")
@@ -82,6 +82,7 @@ def test_flax_restores_keys_from_integers_and_from_keys(impl):
     assert_same(serialization.from_state_dict(like, keys), keys)
 
 
+@pytest.mark.release
 def test_keys_are_registered_only_with_flax_and_keep_another_handler():
     program = """if True:
         import sys, jax, bagua_jax
@@ -134,7 +135,7 @@ def test_a_stored_run_knows_the_state_of_powersgd_by_its_released_shapes():
     assert shapes == {"kernel": (64, 3), "bias": (0, 3)}
 
 
-@pytest.mark.release_except("simulate")
+@pytest.mark.release
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 def test_powersgd_trains_and_resizes_a_state_with_empty_placeholders(where):
     tx = algorithms.powersgd(axis_name="workers", warmup_steps=1)

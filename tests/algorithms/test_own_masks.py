@@ -18,6 +18,7 @@ METHODS = {  # with the argument `scaled` of their compressor
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.parametrize(("mask", "share"), [(None, 1 - 0.8**8), ("shared", 0.2)])
 def test_the_share_of_entries_that_some_worker_sends(name, mask, share):

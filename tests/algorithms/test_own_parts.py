@@ -173,6 +173,7 @@ def test_a_checkpoint_continues_on_other_workers(tmp_path, was_small):
     assert_close(*ends)
 
 
+@pytest.mark.release
 def test_flax_and_optax_see_a_named_tuple():
     serialization = pytest.importorskip("flax.serialization")
     loop = loop_of("bytegrad", (3, 2), True)
@@ -184,6 +185,7 @@ def test_flax_and_optax_see_a_named_tuple():
     assert mapped.mu["b"].all() and not mapped.error.worker.buckets[0].any()
 
 
+@pytest.mark.release
 def test_replicas_from_an_init_outside_the_axes_begin_with_the_first_weights():
     case = "low_precision_decentralized"
     loop = loop_of(case, (3, 2), True)

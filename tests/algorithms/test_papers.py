@@ -248,7 +248,7 @@ def test_every_method_that_is_called_built_in_is_compared():
     assert {x.name for x in baselines.BASELINES if x.is_built_in} <= {*EXACT, *RANDOM}
 
 
-@pytest.mark.release_except("*-other")
+@pytest.mark.release
 @pytest.mark.parametrize("setting", ["printed", "other"])
 @pytest.mark.parametrize("name", EXACT)
 def test_a_line_follows_its_paper(name, setting):
@@ -283,7 +283,7 @@ def assert_has_moments(line, moments, local_steps):
     assert found.var(0).sum() == pytest.approx(variance.sum(), rel=0.1)
 
 
-@pytest.mark.release_except("*-other")
+@pytest.mark.release
 @pytest.mark.parametrize("setting", ["printed", "other"])
 @pytest.mark.parametrize("name", RANDOM)
 def test_a_random_line_has_the_mean_and_the_variance_of_its_paper(name, setting):
@@ -312,7 +312,7 @@ def test_a_row_that_is_known_as_a_method_follows_its_paper(name, row):
         assert_ends_at(transform(survey.label(row)), EXACT[name][0](**options))
 
 
-@pytest.mark.release_except("0.25")
+@pytest.mark.release
 @pytest.mark.parametrize("x", [0.25, 0.5])
 def test_the_spellings_of_warnings_and_docstrings_follow_their_papers(x):
     line = f"slowmo(local_steps=3, outer_momentum=0, proximal={x})"

@@ -39,6 +39,7 @@ def test_no_other_cut_has_smaller_factors():
         assert rows + columns == min(cuts)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("method", METHODS)
 def test_the_bytes_are_those_of_the_squarest_matrices(method):
     tx, workers = METHODS[method](), Workers.devices(2)
@@ -48,7 +49,7 @@ def test_the_bytes_are_those_of_the_squarest_matrices(method):
     assert wire.count(step.lower(grads).compile()).bytes_per_worker == 4 * numbers
 
 
-@pytest.mark.release_except("algorithm-3", "compressor-2")
+@pytest.mark.release
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 @pytest.mark.parametrize("method", METHODS)
 def test_kernels_of_low_rank_are_averaged_exactly(method, n):

@@ -76,7 +76,7 @@ def train(row):
     return np.asarray(jax.jit(jax.vmap(run))(shares)), b.mean(0)
 
 
-@pytest.mark.release_except("one_bit_lamb-learning_rate=0.05-warmup_steps=20-b2=0.9")
+@pytest.mark.release
 @pytest.mark.parametrize("row", WITH_A_RATE, ids=ids(WITH_A_RATE))
 def test_training_stays_stable_when_the_learning_rate_reaches_zero(row):
     """Models stay finite, stay near the optimum, and do not move at rate 0."""
@@ -93,7 +93,7 @@ def test_training_stays_stable_when_the_learning_rate_reaches_zero(row):
     np.testing.assert_allclose(resting, resting[:1].repeat(60, 0), atol=1e-6)
 
 
-@pytest.mark.release_except("zero_one_adam")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["slowmo", "quasi_global_momentum", "zero_one_adam"])
 def test_an_injected_learning_rate_of_zero_pauses_the_mean_model(name):
     """Pass a new scalar rate at every step, as ``optax.inject_hyperparams`` does."""

@@ -71,6 +71,7 @@ def test_bfloat16_parameters_and_remainders_follow_the_float32_run(row):
     np.testing.assert_allclose(np.float32(w), right, atol=UNIT)
 
 
+@pytest.mark.release
 def test_states_without_remainders_open_and_go_on():
     tx = algorithms.diloco(axis_name="workers", local_steps=3)
     w, new = final(tx, jnp.bfloat16)

@@ -51,7 +51,7 @@ def masses_of(opt):
     return next((s for s in states if is_push(s)), None)
 
 
-@pytest.mark.release_except("choco_sgd*")
+@pytest.mark.release
 @every_kind
 def test_resizing_keeps_the_mean_model_and_training_continues(row):
     n, m = (3, 4) if fits(row, 3) else (4, 8)
@@ -89,7 +89,7 @@ def test_resizing_keeps_the_mean_model_and_training_continues(row):
             assert np.isfinite(np.asarray(leaf, np.float32)).all()
 
 
-@pytest.mark.release_except("4-3-marina*")
+@pytest.mark.release
 @every_algorithm
 @pytest.mark.parametrize(("n", "m"), [(4, 3)])
 def test_resizing_twice_is_resizing_once(row, n, m):
@@ -118,7 +118,7 @@ def without_rows(state, specs, gone):
     return jax.tree.map(spoil, state, specs)
 
 
-@pytest.mark.release_except("d2-topology=complete")
+@pytest.mark.release
 @every_algorithm
 def test_training_continues_without_the_state_of_a_lost_worker(row):
     n, gone = 4, (2,)
@@ -227,6 +227,7 @@ def test_unsent_errors_are_kept(n, m):
         np.testing.assert_allclose(virtual(state, m), expected, atol=2e-6)
 
 
+@pytest.mark.release
 def test_training_on_devices_stays_finite_after_a_resize_from_4_to_8(devices):
     row = next(r for r in ROWS if r.algorithm == "qadam")
     state = run(Workers.devices(4), row, 4)

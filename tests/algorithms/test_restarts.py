@@ -121,7 +121,7 @@ def accuracies(tx) -> dict[str, np.ndarray]:
     }
 
 
-@pytest.mark.release_except("gradient_tracking")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ROWS)
 def test_a_restart_from_one_copy_keeps_the_accuracy(name):
     tx = ROWS[name].chain("data", optax.sgd(0.2))
@@ -183,7 +183,7 @@ def broken(name: str, state, model, shape: tuple[int, ...]) -> float:
     return np.abs(error).max()
 
 
-@pytest.mark.release_except("*-shapes0", "low*-shapes3", "ef21-shapes1", "ef21-shapes2")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "shapes", [((5,), (5,)), ((4,), (3,)), ((4,), (1,)), ((3, 2), (3, 2)), ((2,), (2,))]
 )

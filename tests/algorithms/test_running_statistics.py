@@ -66,7 +66,7 @@ def run(tx, kind):
     return jax.device_get(jax.jit(jax.vmap(worker, axis_name="data"))(TARGETS))
 
 
-@pytest.mark.release_except("diloco", "scaffold", "topk")
+@pytest.mark.release
 @pytest.mark.parametrize("name", EXACT | COMPRESSED)
 def test_variances_stay_in_the_range_of_the_workers_values(name):
     tx = (EXACT | COMPRESSED)[name]()

@@ -87,6 +87,7 @@ def test_every_special_case_has_a_row():
     assert SPECIAL_CASES.items() <= rows
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -118,6 +119,7 @@ def test_with_a_median_the_server_follows_the_middle_client(name, options):
     np.testing.assert_allclose(found, due, atol=1e-5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("n", [1, 3])
 def test_local_only_is_local_sgd_before_its_first_exchange_and_sends_nothing(n):
     keys = jax.random.split(jax.random.key(0))

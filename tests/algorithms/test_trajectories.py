@@ -344,6 +344,7 @@ def test_qadam(n, warmup_steps, weight_decay, error_feedback, bucket_bytes):
     assert_follows(oracle, make_tx, general(n, bucket_bytes, steady=True))
 
 
+@pytest.mark.release
 def test_uncompressed_qadam_matches_the_numpy_reference():
     """Run past the warm-up without compression, with non-default betas and eps."""
     settings = dict(warmup_steps=7, weight_decay=0.2, b1=0.8, b2=0.95, eps=1e-3)
@@ -360,7 +361,7 @@ def test_uncompressed_qadam_matches_the_numpy_reference():
 # --- weight side ---------------------------------------------------------------------
 
 
-@pytest.mark.release_except("8-sgd4-one_peer_exponential-1-before-10485760")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "n, sgd, topology, interval, combine, bucket_bytes",
     [
@@ -410,7 +411,7 @@ def replicas_are_copies(own, start):
     return {"replicas": np.where(absent, f32(np.nan), start["x"][None])}
 
 
-@pytest.mark.release_except("8-sgd7-ring-10485760")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "n, sgd, topology, bucket_bytes",
     [
@@ -437,6 +438,7 @@ def test_low_precision_decentralized_matches_the_numpy_reference(
     )
 
 
+@pytest.mark.release
 def test_low_precision_decentralized_matches_the_reference_bit_for_bit():
     n, sgd = 4, Sgd(0.25)
     split = buckets.indices(SIZES, SPLIT)
@@ -448,6 +450,7 @@ def test_low_precision_decentralized_matches_the_reference_bit_for_bit():
     assert_equal_bits(oracle, make_tx, problem, weight_side=True)
 
 
+@pytest.mark.release
 def test_low_precision_decentralized_uncompressed_is_decentralized():
     """Without compression, replicas equal the models and the step is x' = W x + u.
 

@@ -44,7 +44,7 @@ def models(tx, start, moves):
     return np.asarray(jax.jit(jax.vmap(run, axis_name="workers"))(start, moves))
 
 
-@pytest.mark.release_except("sparse_loco")
+@pytest.mark.release
 @pytest.mark.parametrize("name", OPTIONS)
 def test_after_the_warmup_the_algorithm_starts_afresh_from_the_mean_model(name):
     found = models(make(name, warmup_steps=WARM), 0 * MOVES[:, 0], MOVES)
@@ -123,7 +123,7 @@ def updates_of(tx, grads):
     return jax.vmap(train, axis_name="workers")(grads).mean(0)
 
 
-@pytest.mark.release_except("one_bit_adam-*", "diloco-12")
+@pytest.mark.release
 @pytest.mark.parametrize("length", [LENGTH, 12])
 @every_warmup
 def test_steps_keep_their_size_when_the_warmup_ends(name, length):
@@ -135,7 +135,7 @@ def test_steps_keep_their_size_when_the_warmup_ends(name, length):
     np.testing.assert_allclose(sizes[start:], sizes[length - 1], rtol=0.15)
 
 
-@pytest.mark.release_except("*-bfloat16")
+@pytest.mark.release
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 @every_warmup
 def test_both_phases_take_16_bits(name, dtype):

@@ -227,6 +227,7 @@ def test_uncompressed_gossip_matches_decentralized_with_combine_after(name):
     same(IS_DECENTRALIZED[name], after)
 
 
+@pytest.mark.release
 def test_delayed_choco_without_delay_is_choco_sgd():
     options = {"axis_name": AXIS, "consensus_step_size": 0.4}
     same(
@@ -385,7 +386,7 @@ HIERARCHICAL = [
 ]
 
 
-@pytest.mark.release_except("diloco-local_steps=3")
+@pytest.mark.release
 @pytest.mark.parametrize("row", HIERARCHICAL, ids=lambda row: row.id)
 def test_averages_over_a_hierarchy_match_flat_workers(row):
     flat = run(Workers.simulate(8), row, steps=20)[0]
@@ -418,6 +419,7 @@ def test_nodes_of_a_hierarchy_act_as_workers(name):
     assert_nodes_act_as_workers(BETWEEN_NODES[name])
 
 
+@pytest.mark.release
 def test_exact_diffusion_on_a_hierarchy_mixes_by_nodes_times_devices():
     """The hierarchy equals a flat graph whose W is kron(W of nodes, mean in a node)."""
     w = np.kron(ring(NODES), np.full((PER_NODE, PER_NODE), 1 / PER_NODE))

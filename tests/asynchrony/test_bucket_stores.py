@@ -54,6 +54,7 @@ def limited(url, largest):
     return store
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("known_limit", [True, False])
 def test_a_blob_above_one_put_is_written_once_in_parts(client, tmp_path, known_limit):
     url, mine, yours = f"s3://runs/{tmp_path.name}", *map(os.urandom, [5_000_001] * 2)

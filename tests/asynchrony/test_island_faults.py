@@ -286,6 +286,7 @@ def test_learners_that_round_differently_agree_again(tmp_path):
     np.testing.assert_allclose(found[0].params[0], found[1].params[0], rtol=1e-4)
 
 
+@pytest.mark.release
 def test_training_survives_a_process_that_is_paused_killed_and_restarted(tmp_path):
     """The other learner waits for all updates, yet continues after each fault."""
     other = Learner(tmp_path, until=10**9, pace_s=0.01, learner=0)

@@ -114,7 +114,7 @@ DOUBLING = compressors.identity()._replace(
 )
 
 
-@pytest.mark.release_except("options1")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "options", [{"outer_optimizer": optax.sgd(0.1, 0.5)}, {"compressor": DOUBLING}]
 )
@@ -283,7 +283,7 @@ def test_an_outer_optimizer_with_labels_for_statistics_gets_them(tmp_path):
     assert [x[0] for x in found.values()] == [0.25, 0.5]
 
 
-@pytest.mark.release_except("options0")
+@pytest.mark.release
 @pytest.mark.parametrize("options", [{}, {"staleness": 1}])
 def test_small_moves_of_bfloat16_parameters_add_up(tmp_path, options):
     """Each round moves the outer model by a quarter of a bfloat16 step."""

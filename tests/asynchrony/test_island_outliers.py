@@ -18,7 +18,7 @@ pytestmark = pytest.mark.quick
 START = [np.zeros(5000, np.float32), np.zeros(3, np.float32)]
 
 
-@pytest.mark.release_except("at once")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("when", "options"),
     [

@@ -203,7 +203,7 @@ def test_stateful_compressors_are_refused():
         Island("nowhere", initial(), local_steps=1, compressor=compressors.powersgd())
 
 
-@pytest.mark.release_except("Explicit")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["Auto", "Explicit"])
 def test_an_island_may_have_several_devices(tmp_path, kind):
     """A sharded island and a single-device island hold the same outer model."""

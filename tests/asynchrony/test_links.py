@@ -107,6 +107,7 @@ def test_cut_connections_never_leave_an_exchange_half_applied():
     assert_replayed(pair.replicas, events, None, steps)
 
 
+@pytest.mark.release
 def test_a_stalled_link_is_reported_and_training_continues(caplog):
     with Pair(timeout_s=0.3) as pair:
         pair.wait_for_exchanges(3)

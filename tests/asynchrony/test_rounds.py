@@ -61,7 +61,7 @@ def test_with_an_exact_mean_all_end_with_the_same_model(run):
     assert not np.allclose(first["in"], initial()["in"], atol=0.01)
 
 
-@pytest.mark.release_except("ring")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_the_replay_in_one_process_matches_the_run_bit_for_bit(run, name):
     events, arrays, steps = left_behind(run, name)

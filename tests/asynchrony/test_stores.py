@@ -137,6 +137,7 @@ def test_listing_names_blocks_until_the_folder_changes(stores):
     later.join()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("size", [0, 10, 100_000, 1_000_000])
 def test_the_news_call_writes_a_blob_and_lists_its_folder(stores, size):
     one, other = stores

@@ -97,7 +97,7 @@ EXCHANGES = {
 SHAPES = {"tiles": (128, 192), "odd": (2 * 37, 90), "small": (6, 5), "vector": (77,)}
 
 
-@pytest.mark.release_except("topk-devices")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "place"),
     [(name, "devices") for name in EXCHANGES]

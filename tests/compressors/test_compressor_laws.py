@@ -426,6 +426,7 @@ def test_random_draws_depend_only_on_the_key(name):
     assert different > MANY // 2 if name in RANDOM else different == 1
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", RANDOM)
 def test_random_compressors_refuse_a_missing_prng_key(name):
     c, x = ALL[name], jnp.ones(8)
@@ -488,7 +489,7 @@ def test_expected_error_never_exceeds_the_stated_bound(name, d):
         assert found >= 0.7 * bound(name, d)
 
 
-@pytest.mark.quick
+@pytest.mark.release
 @pytest.mark.parametrize(
     "name", [n for n in FIXED if "the mean over" not in ALL[n].facts.assumes]
 )
@@ -516,16 +517,7 @@ def test_every_draw_of_a_rotation_stays_below_the_stated_bound(name):
     assert measured.max() <= bound(name, D) * SLACK
 
 
-@pytest.mark.release_except(
-    "fp8(e4m3, block=None, rounding=nearest)",
-    "mxfp4(rounding=nearest)",
-    "terngrad(clip=None)",
-    "natural_dithering(levels=3, norm=l2, bucket=None)",
-    "topk(0.1)",
-    "powersgd(rank=1)",
-    "dct_topk(chunk=16, k=4)",
-    "hadamard(blockwise*",
-)
+@pytest.mark.release
 @every_row
 def test_worst_case_vectors_reach_the_stated_bound(name):
     facts = ALL[name].facts
@@ -707,6 +699,7 @@ def test_round_robin_sends_every_element_once_per_round(cut):
 ALPHABETS = [*range(2, 18), 31, 32, 33, 64, 65, 127, 128, 129, 255, 256, 257, 65535]
 
 
+@pytest.mark.release
 def test_packed_codes_round_trip():
     counts = (1, 9, 40)
     rng = np.random.default_rng(12)

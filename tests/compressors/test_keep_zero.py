@@ -30,7 +30,7 @@ def blocks() -> np.ndarray:
     return np.float32(x)
 
 
-@pytest.mark.release_except("8-stochastic")
+@pytest.mark.release
 @pytest.mark.parametrize("rounding", ["nearest", "stochastic"])
 @pytest.mark.parametrize("bits", range(2, 9))
 def test_elements_go_to_a_neighbouring_level_and_zero_stays(bits, rounding):
@@ -61,7 +61,7 @@ def test_elements_go_to_a_neighbouring_level_and_zero_stays(bits, rounding):
     assert error.sum() / (worst**2).sum() == pytest.approx(bound, rel=1e-4)
 
 
-@pytest.mark.release_except("scatter_reduce")
+@pytest.mark.release
 @pytest.mark.parametrize("plan", ["scatter_reduce", "all_gather", "ring"])
 def test_unused_rows_and_frozen_arrays_get_no_update(plan):
     workers = Workers.devices(3)

@@ -39,7 +39,7 @@ def test_a_compressor_takes_a_long_vector_or_states_its_limit(name):
     assert round_trip(compressor, count).shape == (count,)
 
 
-@pytest.mark.release_except("cocktail_sgd")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_a_long_leaf_is_refused_and_both_cures_work(name):
     def update(tx, params):

@@ -242,7 +242,7 @@ def test_a_receiver_sees_non_finite_values_in_half_precision(name, dtype):
                 assert not finite.all(), (size, PLACES[where], value)
 
 
-@pytest.mark.release_except("dct_topk(chunk=64, k=8)-devices")
+@pytest.mark.release
 @both_places
 @one_of_each_factory
 def test_every_worker_sees_a_bad_value_in_a_compressed_mean(place, name):
@@ -259,6 +259,7 @@ def test_every_worker_sees_a_bad_value_in_a_compressed_mean(place, name):
                 assert not np.isfinite(found).all(), (what, PLACES[where], value)
 
 
+@pytest.mark.release
 def test_a_float16_mean_that_overflows_gives_infinity():
     """Input plus residual may overflow float16; the result must be inf, not clipped."""
     x = jnp.full((2, 4097), 40000.0, jnp.float16)
@@ -392,7 +393,7 @@ def assert_seen(workers, row, shapes, bucket_bytes, together, cases):
         assert alone <= seen and seen & set(range(together)), (case, seen)
 
 
-@pytest.mark.release_except("choco_sgd*")
+@pytest.mark.release
 @pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
 def test_a_bad_value_reaches_other_workers(row):
     cases = itertools.product(range(TOGETHER), range(3), VALUES)

@@ -36,6 +36,7 @@ def expected(x, k):
     return np.sort(np.argsort(-size, kind="stable")[:k])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "k, dtype",
     [
@@ -51,6 +52,7 @@ def test_selected_positions_match_a_stable_sort(k, dtype):
             np.testing.assert_array_equal(np.sort(find(x)), expected(x, k))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("d, k", [(D, 100), (D, 13_108), (700, 513), (5_000, 600)])
 def test_each_row_is_selected_like_a_separate_vector(d, k):
     rows = vectors()[:, -d:]
@@ -60,6 +62,7 @@ def test_each_row_is_selected_like_a_separate_vector(d, k):
         np.testing.assert_array_equal(np.sort(places), expected(x, k))
 
 
+@pytest.mark.release
 def test_selection_is_the_same_in_simulation_and_on_devices():
     x = jax.random.normal(jax.random.key(0), (2, D))
 

@@ -122,6 +122,7 @@ def pipeline(shift):
     return jax.jit(jax.grad(lambda w, x: each(w, x).sum()))
 
 
+@pytest.mark.release
 def test_a_pipeline_sends_a_quarter_of_the_bytes_for_almost_the_same_gradient():
     args = draw(4, 256, 256) / 16, draw(4, 4, 32, 256)
     plain, new = pipeline(lax.ppermute), pipeline(activations.ppermute)
@@ -186,6 +187,7 @@ def test_no_sample_affects_another_and_no_nan_is_hidden(name):
     )
 
 
+@pytest.mark.release
 def test_devices_rows_and_directions_draw_independently_and_remat_draws_again():
     coarse = compressors.blockwise(2, 128, "stochastic")
     ring, x = [(0, 1), (1, 0)], np.broadcast_to(draw(128), (2, 400, 128))
@@ -275,6 +277,7 @@ def test_a_device_sends_only_its_shard(kind, divided):
     assert sent == [4 * 8 * 128 * 8.5 / 8] * 2
 
 
+@pytest.mark.release
 def test_shards_of_an_explicit_axis_draw_independently_and_its_copies_alike():
     def send(h):
         codec = {"compressor": compressors.randk(0.25), "key": jax.random.key(0)}

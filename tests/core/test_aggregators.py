@@ -78,6 +78,7 @@ def test_aggregation_in_blocks_matches_numpy():
     np.testing.assert_allclose(combine("trimmed_mean")(rows), inner, atol=1e-6)
 
 
+@pytest.mark.release
 def test_aggregating_payloads_equals_aggregating_decoded_vectors():
     codec = compressors.block_topk(0.1, 999)
 

@@ -33,7 +33,7 @@ def worker(tree, i):
     return jax.tree.map(lambda x: x[i], tree)
 
 
-@pytest.mark.release_except("errors that fade")
+@pytest.mark.release
 @pytest.mark.parametrize("name", CHOICES)
 def test_separate_offer_and_mean_calls_match_the_compiled_average(name):
     """Run two exchanges, so that the second sends the residual of the first."""

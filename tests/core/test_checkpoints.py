@@ -51,6 +51,7 @@ def batch(n: int):
     return np.random.default_rng(0).standard_normal((4, 16, 8)).astype(np.float32)[:n]
 
 
+@pytest.mark.release
 def test_a_checkpoint_restores_on_other_devices_and_on_fewer_workers(devices, tmp_path):
     loop = loop_of(Workers.devices(4))
     state, _ = loop.step(loop.init(KEY), batch(4))
@@ -73,6 +74,7 @@ def test_a_checkpoint_restores_on_other_devices_and_on_fewer_workers(devices, tm
     assert np.isfinite(fewer.step(state, batch(2))[1]).all()
 
 
+@pytest.mark.release
 def test_a_data_parallel_checkpoint_restores_on_more_devices(devices, tmp_path):
     """A state saved from a `data_parallel` step on 4 devices is restored on 8.
 

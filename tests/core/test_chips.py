@@ -44,7 +44,7 @@ def verdicts(said):
     return dict(re.findall(r"^(.+?)  .*  (ok|WRONG|FAILED)", said, re.MULTILINE))
 
 
-@pytest.mark.release_except("tpu-3")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("chip", "count"), [("tpu", 3), ("tpu", 8), ("gpu", 1), ("gpu", 2)]
 )
@@ -82,7 +82,7 @@ FAULTS = {  # a primitive, its wrong result, and the checks that must notice it
 }
 
 
-@pytest.mark.release_except("reversed")
+@pytest.mark.release
 @pytest.mark.parametrize("fault", FAULTS)
 def test_broken_chips_fail(fault):
     primitive, result, wrong = FAULTS[fault]

@@ -253,6 +253,7 @@ def test_checksum_distinguishes_complex_conjugates():
     assert int(checksum(a)) != int(checksum(a.conj()))
 
 
+@pytest.mark.release
 def test_differing_replicas_finds_arrays_wrongly_marked_as_replicated(devices):
     """With check_vma=False, per-worker residuals are wrongly marked as replicated."""
     tx = optax.chain(bytegrad(axis_name="w", error_feedback="both"), optax.sgd(0.1))

@@ -145,7 +145,7 @@ def test_results_match_an_exchange_after_the_backward_pass(place, shape, name, l
             assert_equal(state.error.owner, owner[part_name])
 
 
-@pytest.mark.release_except("devices")
+@pytest.mark.release
 @pytest.mark.parametrize("place", ["simulate", "devices"])
 def test_a_pmean_in_the_loss_matches_an_exchange_after_the_backward_pass(place):
     workers = getattr(Workers, place)(4)
@@ -192,6 +192,7 @@ def test_step_counts_and_prng_keys_are_carried_through_the_backward_pass():
         assert int(jax.lax.bitcast_convert_type(state.count, jnp.int32)) == 3
 
 
+@pytest.mark.release
 def test_a_nan_on_one_worker_reaches_all_parameters():
     workers = Workers.devices(8)
     exchange = EXCHANGES["bytegrad"](workers.axis_name, PART_BYTES)
@@ -209,6 +210,7 @@ def test_delay_until_keeps_its_input_for_any_token():
         assert_equal(jax.jit(overlap.ties.after)(token, x), x)
 
 
+@pytest.mark.release
 def test_traffic_matches_an_exchange_after_the_backward_pass():
     workers = Workers.devices(8)
     exchange = EXCHANGES["bytegrad"](workers.axis_name, PART_BYTES)
@@ -260,6 +262,7 @@ def test_accumulated_micro_batch_gradients_are_exchanged_once():
         np.testing.assert_allclose(a, b, atol=2e-3)
 
 
+@pytest.mark.release
 def test_layers_under_jax_checkpoint_give_the_mean_gradient():
     exchange = EXCHANGES["exact"]("workers", PART_BYTES)
 

@@ -134,6 +134,7 @@ def train(tx, params, moves, first=0):
     return jax.jit(jax.vmap(run, in_axes=(None, 0), axis_name=AXIS))(params, moves)
 
 
+@pytest.mark.release
 def test_each_streaming_diloco_fragment_of_layers_matches_diloco():
     """Five layers form two fragments; each follows DiLoCo on its own schedule."""
     shapes = {"blocks": {"w": (LAYERS, 3, 4), "v": (LAYERS, 2)}, "embed": (7,)}
@@ -218,6 +219,7 @@ def test_stacked_layers_under_an_unknown_dict_key_warn():
         dion(axis_name=AXIS).init(model("blocks"))
 
 
+@pytest.mark.release
 def test_dion_updates_stacked_gain_vectors_with_adam():
     """Gains use dion's fallback optimizer: a tiny gradient moves them as Adam would."""
     tx = dion(0.01, axis_name=AXIS, weight_decay=0.0)

@@ -53,6 +53,7 @@ def values(state):
     ]
 
 
+@pytest.mark.release
 def test_training_resumes_from_a_copy_bit_for_bit_and_on_fewer_workers(
     devices, tmp_path, caplog
 ):

@@ -138,6 +138,7 @@ def require_as_alone(result: dict, folder: Path) -> None:
             np.testing.assert_allclose(result[name], alone[name], atol=2e-5)
 
 
+@pytest.mark.release
 def test_a_spare_takes_over_and_the_result_is_the_same_bit_for_bit(launch):
     run = launch(f"--elastic 2:2 --spares 1 {PATIENT}", *PROGRAM, "mixed")
     world = run.training(2)

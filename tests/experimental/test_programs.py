@@ -124,7 +124,7 @@ def test_a_split_step_matches_the_unsplit_one_in_values_and_bytes(
     assert np.mean(sent) == pytest.approx(counted.bytes_per_worker)
 
 
-@pytest.mark.release_except("gradient_allreduce-donated0")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "donated"), [*((name, ()) for name in CASES), ("f16", 0)]
 )
@@ -295,7 +295,7 @@ def count_dots(program):
     return str(program.run.trace(*program.arguments).jaxpr).count("dot_general[")
 
 
-@pytest.mark.quick
+@pytest.mark.release
 def test_exchange_starts_before_the_backward_pass_ends():
     workers, state, step, specs = prepare("bytegrad")
     many = split(workers, step, in_specs=specs).programs(state, batch(0))
@@ -329,6 +329,7 @@ def test_arguments_are_not_copied_from_program_to_program():
     np.testing.assert_array_equal(many(*arguments), np.full((N, 128), 129.0))
 
 
+@pytest.mark.release
 def test_reshapes_get_their_own_program_only_if_the_result_is_shared():
     """At most one program does nothing but reshape a vector."""
     workers, size = Workers.devices(N), 5000
@@ -379,6 +380,7 @@ def whole_numbers():
     return compressors.Compressor(lambda x: (), compress, decompress, facts)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("size", [5_000, 70_000])
 @pytest.mark.parametrize("in_parts", [False, True])
 def test_low_precision_decentralized_replicas_match_their_source_workers(
@@ -404,7 +406,7 @@ def test_low_precision_decentralized_replicas_match_their_source_workers(
     np.testing.assert_array_equal(after, np.roll(own, -1, axis=0))
 
 
-@pytest.mark.quick
+@pytest.mark.release
 def test_only_donated_arguments_are_overwritten():
     workers, state, step, specs = prepare("gradient_allreduce")
     kept, given = (jax.tree.map(jnp.copy, state) for _ in range(2))

@@ -296,6 +296,7 @@ def test_a_curve_may_count_rounds(tmp_path, compare, monkeypatch):
     assert (tmp_path / "paper").is_dir()
 
 
+@pytest.mark.release
 def test_a_real_sweep_shows_its_field_and_the_bandwidth(lab, figures, compare):
     grid = {"algorithms.decentralized.topology": ["ring", "complete"]}
     path = lab.config(where="simulate", algorithms=["decentralized"], sweep=grid)
@@ -536,6 +537,7 @@ def test_the_curve_of_a_page_ends_with_its_shortest_seed():
     }
 
 
+@pytest.mark.release
 def test_one_client_is_not_the_share_of_all_clients(lab, compare):
     path = lab.config(where="simulate", algorithms=["fedavg(local_steps=2)"], steps=2)
     words = "sweep", path, "--output", str(lab.root / "runs"), "--grid"
@@ -560,6 +562,7 @@ def test_a_sweep_sorts_counts_of_clients_as_numbers(made):
     assert [row["participation"] for row in rows.values()] == [1.0, 2, 10]
 
 
+@pytest.mark.release
 def test_the_file_of_a_sweep_breaks_an_exact_tie_as_its_table_does(lab, figures):
     path = lab.config(where="simulate", algorithms=["gradient_allreduce"], steps=2)
     words = "sweep", path, "--output", str(lab.root / "runs"), "--grid"
@@ -571,6 +574,7 @@ def test_the_file_of_a_sweep_breaks_an_exact_tie_as_its_table_does(lab, figures)
     assert [row["best"] for row in rows] == [mark == "+" for mark in marks]
 
 
+@pytest.mark.release
 def test_partitions_keep_their_own_lines_along_workers(made, compare):
     losses = {("iid", 2): 2, ("iid", 4): 1, ("label", 2): 4, ("label", 4): 3}
     runs = [made(x, {"sharding": s, "workers": n}) for (s, n), x in losses.items()]

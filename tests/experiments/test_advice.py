@@ -202,7 +202,7 @@ OPTIONS |= {
 }
 
 
-@pytest.mark.release_except("diloco-shape4")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "shape"),
     [
@@ -257,7 +257,7 @@ def test_the_pasted_lines_run_and_send_the_predicted_bytes(name, shape):
     assert counted == pytest.approx(predicted.sent, rel=0.01)
 
 
-@pytest.mark.release_except("8-bit gradients")
+@pytest.mark.release
 @pytest.mark.parametrize("name", [STREAMING, "8-bit gradients"])
 def test_the_lines_shard_a_model_that_needs_it(name):
     params = {"matrix": np.full((256, 384), 1e-3, np.float32)}
@@ -320,6 +320,7 @@ def test_if_nothing_fits_the_smallest_cluster_that_does_is_named():
         assert advice.usual(larger).fits == (count == nodes)
 
 
+@pytest.mark.release
 def test_own_runs_replace_the_published_costs(lab, monkeypatch):
     monkeypatch.setattr(
         advice, "OPTIONS", (OPTIONS["diloco"], OPTIONS["8-bit gradients"])

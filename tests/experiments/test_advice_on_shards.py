@@ -74,7 +74,7 @@ def placed_rows():
     return jax.device_put(ROWS, jax.NamedSharding(mesh, jax.P(mesh.axis_names)))
 
 
-@pytest.mark.release_except("powersgd")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["powersgd", "topk", "8 bits", "owners", "exact"])
 def test_the_advised_lines_keep_and_send_the_predicted_bytes(name):
     row, asked = for_params(name)
@@ -90,7 +90,7 @@ def test_the_advised_lines_keep_and_send_the_predicted_bytes(name):
     require_prediction(row, step, scope["params"], scope["kept"], placed_rows())
 
 
-@pytest.mark.release_except("qadam")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["topk", "8 bits", "qadam", "one_bit_adam", "demo"])
 def test_the_lines_below_the_table_keep_and_send_the_predicted_bytes(name):
     row, _ = for_params(name)

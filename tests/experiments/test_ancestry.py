@@ -60,6 +60,7 @@ def test_a_run_continues_with_another_number_of_workers(lab, parent, workers):
     assert [a["workers"] for a in summary["ancestors"]] == [4, workers]
 
 
+@pytest.mark.release
 def test_a_child_run_starts_from_the_mean_of_per_worker_parameters(lab, devices):
     status, _, complaint = lab.run(
         output="parent", algorithms=WEIGHTS, workers=4, steps=10, **TASK
@@ -82,6 +83,7 @@ def test_a_child_run_starts_from_the_mean_of_per_worker_parameters(lab, devices)
     assert first["consensus/distance_sq"] == 0
 
 
+@pytest.mark.release
 def test_an_interrupted_child_resumes_from_its_own_checkpoint(lab, parent):
     flags = ("--algorithms", "bytegrad", "--resume-from", str(parent))
     changes = {"workers": 2, "steps": 10, **TASK}
@@ -96,7 +98,7 @@ def test_an_interrupted_child_resumes_from_its_own_checkpoint(lab, parent):
     assert json.loads((child / "summary.json").read_text())["ancestors"]
 
 
-@pytest.mark.release_except("changes0-flags0-the algorithm of .* is bytegrad")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("changes", "flags", "message"),
     [
@@ -123,6 +125,7 @@ def test_incompatible_inputs_are_refused(lab, parent, changes, flags, message):
     assert re.search(message, complaint), complaint
 
 
+@pytest.mark.release
 def test_a_missing_or_damaged_parent_run_is_reported(lab, parent, tmp_path):
     flags = ("--algorithms", "bytegrad", "--resume-from")
     status, _, complaint = lab.run(
@@ -138,6 +141,7 @@ def test_a_missing_or_damaged_parent_run_is_reported(lab, parent, tmp_path):
     assert "resume_from: the checkpoint" in complaint and "is damaged" in complaint
 
 
+@pytest.mark.release
 def test_an_altered_ancestry_file_is_reported(lab, parent):
     flags = ("--algorithms", "bytegrad", "--resume-from", str(parent))
     assert lab.run(*flags, output="child", workers=2, **TASK)[0] == 0
@@ -176,7 +180,7 @@ def stopped_after(lab, monkeypatch, step, *flags, **changes):
         assert lab.run(*flags, checkpoint_every=step, **changes)[0] == 130
 
 
-@pytest.mark.release_except("7")
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(10))
 def test_a_run_that_is_stopped_and_continued_equals_the_whole_run(
     lab, monkeypatch, seed
@@ -208,6 +212,7 @@ def test_a_run_that_is_stopped_and_continued_equals_the_whole_run(
     assert continued == lab.lines(label, "whole")[second + 1 :]
 
 
+@pytest.mark.release
 def test_a_schedule_and_a_constant_rate_continue_each_other(lab):
     def train(output, steps, rate, parent=None):
         flags = ("--resume-from", str(lab.folder(output=parent))) if parent else ()
@@ -223,7 +228,7 @@ def test_a_schedule_and_a_constant_rate_continue_each_other(lab):
     np.testing.assert_allclose(found[".params"], whole[".params"], rtol=1e-5)
 
 
-@pytest.mark.release_except("cosine(0.1)-made for 4 steps")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("rate", "words"),
     [
@@ -241,6 +246,7 @@ def test_a_continuation_that_differs_from_one_run_warns(lab, rate, words):
     assert lab.lines()[0]["eval/excess_loss"] != lab.lines()[-1]["eval/excess_loss"]
 
 
+@pytest.mark.release
 def test_a_schedule_that_has_ended_is_not_resumed(lab):
     rate = "optax:linear_schedule(0.1, 0.0, 2)"
     common = {"where": "simulate", "steps": 2, "optimizer": {"learning_rate": rate}}

@@ -191,6 +191,7 @@ def test_a_wrong_formula_is_refused(fields, message):
         resolved(**fields)
 
 
+@pytest.mark.release
 def test_a_grid_of_formulas_is_one_program_with_a_rate_for_each_seed(lab, monkeypatch):
     sizes, build = [], batched.build
 

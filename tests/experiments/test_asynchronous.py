@@ -435,7 +435,7 @@ def test_a_locked_folder_is_refused_and_another_setting_gets_its_own(run_async, 
     assert run_async("--overwrite", algorithms=[algorithm], steps=6)[0] == 0
 
 
-@pytest.mark.release_except("islands-drop-0")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("exchange", "policy", "expected"),
     [("pairs", "stop", 1), ("pairs", "drop", 0), ("islands", "drop", 0)],

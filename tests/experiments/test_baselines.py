@@ -77,7 +77,7 @@ def assert_equals(paper, found):
     np.testing.assert_allclose(state[".params"], due[-1][:rows], rtol=0, atol=1e-11)
 
 
-@pytest.mark.release_except("FedProx")
+@pytest.mark.release
 @pytest.mark.parametrize("name", PAPERS)
 def test_the_printed_line_runs_the_method_of_the_paper(lab, name):
     status, out, _ = lab.main("list", name.lower())
@@ -92,6 +92,7 @@ def test_the_printed_line_runs_the_method_of_the_paper(lab, name):
     assert_equals(PAPERS[name](lambda k: cohorts.of_round(found.run, k)), found)
 
 
+@pytest.mark.release
 def test_each_seed_of_a_sweep_has_its_own_coin(lab):
     line = "scaffnew(local_steps=1, probability=0.3)"
     path = lab.config(algorithms=[line], output=str(lab.root / "runs"), **COMMON)

@@ -37,6 +37,7 @@ def calls(monkeypatch) -> collections.Counter:
     return counter
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("optimizer", ["sgd(0.1)", "sgd(0.1, momentum=0.9)"])
 def test_a_run_builds_its_algorithm_once_after_the_check(optimizer, lab, calls):
     assert lab.run(optimizer=optimizer, **SMALL)[0] == 0
@@ -66,6 +67,7 @@ def costs(lab, output, algorithm: object = "local_sgd(local_steps=4)", **fields)
     return {k: x for k, x in summary.items() if any(word in k for word in words)}
 
 
+@pytest.mark.release
 def test_another_rate_reads_the_costs_and_another_method_counts(lab, calls, cache):
     first = costs(lab, "first")
     assert costs(lab, "second", optimizer="sgd(0.05, momentum=0.9)") == first

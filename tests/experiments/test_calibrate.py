@@ -58,6 +58,7 @@ def test_links_inside_and_between_nodes_are_timed_separately():
     assert found.num_nodes == 2 and found.ports in (1, 2)
 
 
+@pytest.mark.release
 def test_larger_sizes_are_skipped_once_an_exchange_is_too_slow(monkeypatch):
     monkeypatch.setattr(measuring, "LONGEST", 0.0)
     monkeypatch.setattr(measuring, "_MAX_CALLS", 1)

@@ -107,7 +107,7 @@ def test_an_argument_called_name_is_stored_and_read_back(reader, tmp_path):
     assert __name__ in str(run.identity)
 
 
-@pytest.mark.release_except("task-run", "algorithm-run")
+@pytest.mark.release
 @pytest.mark.parametrize("sweep", [None, {"seed": [0, 1]}], ids=["run", "sweep"])
 @pytest.mark.parametrize("reader", READERS)
 def test_an_argument_called_name_reaches_its_function(reader, sweep, lab):
@@ -117,6 +117,7 @@ def test_an_argument_called_name_reaches_its_function(reader, sweep, lab):
     assert {*GOT} == {value} and "eval/excess_loss" in runs[0].summary
 
 
+@pytest.mark.release
 def test_flags_grids_and_tables_tell_the_two_names_apart(lab):
     fields = BASE | {"task": f"{__name__}:task", "output": str(lab.root)}
     runs = experiments.run(fields, sweep={"task.name": ["a", "b"]})

@@ -46,6 +46,7 @@ def test_every_sample_counts_once(little_memory, samples):
     assert evaluated(linear(), samples) == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("after", [lambda z: z.T, lambda z: z[:, :1].squeeze()])
 @pytest.mark.parametrize("samples", [1, 3])
 def test_a_loss_that_is_not_a_mean_gets_all_outputs(little_memory, after, samples):
@@ -71,6 +72,7 @@ def test_a_small_test_set_and_an_own_evaluate_are_not_split():
     assert _chunks.limited(own, 2) is own
 
 
+@pytest.mark.release
 def test_a_language_model_needs_no_larger_array_than_a_step():
     task = tasks.language(window=1024, width=8, heads=2, layers=1)
     params = jax.eval_shape(task.init, jax.random.key(0))

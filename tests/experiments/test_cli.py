@@ -46,6 +46,7 @@ def bagua_jax(*argv: str, cwd, **env: str) -> subprocess.CompletedProcess:
 # --- help and lists ---
 
 
+@pytest.mark.release
 def test_help_and_lists_need_no_jax(tmp_path):
     program = (
         "import sys; from bagua_jax.experiments.cli import main; "
@@ -255,6 +256,7 @@ def test_formulas_in_the_manual_contain_no_latex():
 # --- bad usage: exit status 2, a message with field and value, no traceback ---
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("argv", "words"),
     [
@@ -307,6 +309,7 @@ def test_bad_usage_exits_with_status_2(lab, monkeypatch, argv, words):
         assert word in err
 
 
+@pytest.mark.release
 def test_a_bad_config_exits_a_subprocess_with_status_2_and_no_traceback(tmp_path):
     (tmp_path / "bad.yaml").write_text("experiment: e\nstepz: 3\n")
     done = bagua_jax("run", "bad.yaml", cwd=tmp_path)
@@ -350,6 +353,7 @@ def test_a_folder_that_turns_read_only_fails_the_run(lab, monkeypatch):
     assert "Permission denied" in err and "metrics.jsonl" in err
 
 
+@pytest.mark.release
 def test_a_diverging_run_fails_and_the_others_are_reported(lab):
     wild = {"name": "gradient_allreduce", "label": "wild"}
     wild["optimizer"] = {"name": "sgd", "learning_rate": 1e30}
@@ -363,6 +367,7 @@ def test_a_diverging_run_fails_and_the_others_are_reported(lab):
     assert not (lab.folder("wild") / "summary.json").exists()
 
 
+@pytest.mark.release
 def test_folder_paths_are_printed_verbatim(lab):
     """Printed paths can be copied, even if they contain spaces and brackets."""
     output = "my runs [old]"
@@ -468,6 +473,7 @@ def test_a_finished_run_is_skipped_unless_overwritten(lab):
     assert without_time[0] == without_time[1]
 
 
+@pytest.mark.release
 def test_flags_override_the_config(lab):
     status, _, _ = lab.run(
         "--steps",
@@ -541,6 +547,7 @@ def test_simulation_and_devices_agree(lab):
         assert wires[0] == wires[1]
 
 
+@pytest.mark.release
 def test_label_sharding_separates_workers_and_iid_does_not(lab):
     apart = {}
     for sharding in ("label", "iid"):
@@ -598,7 +605,7 @@ def user_module(lab, monkeypatch):
         sys.modules.pop(name, None)
 
 
-@pytest.mark.release_except("ready")
+@pytest.mark.release
 @pytest.mark.parametrize("attribute", ["line", "ready"])
 def test_a_task_can_be_given_by_import_path(lab, user_module, attribute):
     status, out, _ = lab.run(task=f"{user_module}:{attribute}", steps=60)
@@ -665,6 +672,7 @@ def test_the_shipped_demo_reaches_its_stated_results(tmp_path):
 # --- run --check ---
 
 
+@pytest.mark.release
 def test_the_check_flag_lists_what_would_run_and_writes_nothing(lab):
     assert lab.run(algorithms=["bytegrad"])[0] == 0
     before = sorted(lab.root.rglob("*"))
@@ -709,6 +717,7 @@ def test_launch_without_the_two_dashes_shows_its_form(words, lab):
     assert status == 2 and "launch -n 2 -- run demo" in err and len(err) < 200
 
 
+@pytest.mark.release
 def test_a_config_may_list_a_custom_algorithm_bare_and_with_arguments(lab):
     name = "bagua_jax.algorithms:bytegrad"
     listed = [name, {"name": name, "error_feedback": "both", "label": "two"}]

@@ -162,7 +162,7 @@ def test_launch_continues_on_another_number_of_processes(lab, plain, fields):
     assert "continues after" in (lab.folder("it", "processes") / "log.txt").read_text()
 
 
-@pytest.mark.release_except("2")
+@pytest.mark.release
 @pytest.mark.parametrize("batch", [2, "full"])
 def test_a_measured_round_compiles_nothing(lab, plain, monkeypatch, batch):
     take, events, inside = epochs.Epochs.take, [], []

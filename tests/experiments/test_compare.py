@@ -180,6 +180,7 @@ def test_the_best_row_is_marked_and_rows_stay_on_one_line():
     assert note == "A wider terminal also shows: measured s."
 
 
+@pytest.mark.release
 def test_no_color_is_used_twice():
     with figures.drawing():
         assert len({to_hex(figures.line_style(i)["color"]) for i in range(60)}) == 60
@@ -268,6 +269,7 @@ CURVE = """Step;train_loss;val_excess_loss;seconds
 """
 
 
+@pytest.mark.release
 def test_curves_of_other_programs_are_compared_with_ours(lab):
     lab.run(where="simulate", algorithms=["bytegrad"])
     (lab.root / "torch.csv").write_text(CURVE)

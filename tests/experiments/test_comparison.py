@@ -58,6 +58,7 @@ def test_runs_of_separate_commands_join_one_comparison(lab):
     assert out.count("finished before") == 3 and "earlier command" not in out
 
 
+@pytest.mark.release
 def test_figures_show_earlier_runs(lab, monkeypatch):
     drawn = []
     monkeypatch.setattr(
@@ -83,6 +84,7 @@ UNLIKE = {
 }
 
 
+@pytest.mark.release
 def test_runs_with_other_settings_are_named_and_left_out(lab):
     """Only one run is trained; the configs to compare it with are only resolved."""
     lab.run("--algorithms", "byte", **MORE)
@@ -99,6 +101,7 @@ def test_runs_with_other_settings_are_named_and_left_out(lab):
         assert found.results == [] and found.holds
 
 
+@pytest.mark.release
 def test_runs_that_are_left_out_are_reported_with_the_reason(lab):
     lab.run("--algorithms", "byte", **MORE)
     earlier = lab.folder("byte").name
@@ -130,6 +133,7 @@ def test_the_edit_of_an_entrys_own_optimizer_is_named(lab):
     assert left["because"] == "optimizer.learning_rate 0.02, now 0.03"
 
 
+@pytest.mark.release
 def test_only_one_of_two_unlisted_runs_with_the_same_label_is_compared(lab):
     for period in (2, 3):
         own = f"[{{name: async_model_average, local_steps: {period}, label: mine}}]"

@@ -37,9 +37,7 @@ def shipped_runs(name):
     return catalog.resolve(loaded)
 
 
-@pytest.mark.release_except(
-    "demo", "digits", "fed*", "paper", "quadratic", "stragglers"
-)
+@pytest.mark.release
 @pytest.mark.parametrize("name", SHIPPED)
 def test_shipped_configs_resolve_and_have_a_header(name):
     path = config.shipped()[name]
@@ -341,6 +339,7 @@ def test_invalid_per_link_compressors_are_refused(text, message):
 UNBIASED = ("diana", "ecd_psgd", "marina")  # algorithms that refuse other compressors
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", catalog.ALGORITHMS)
 def test_every_algorithm_can_be_configured(tmp_path, name):
     needed = {
@@ -388,6 +387,7 @@ def test_scientific_notation_is_a_number(tmp_path):
     assert config.load(path).optimizer.learning_rate == 1e-3
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "name",
     [

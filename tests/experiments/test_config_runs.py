@@ -59,6 +59,7 @@ def compare(lab, *words) -> tuple[list[str], str]:
         return [row["run"] for row in csv.DictReader(file)], err
 
 
+@pytest.mark.release
 def test_a_config_gives_its_runs_in_its_order(lab):
     labels = "sparse", "gradient_allreduce"
     rows = [f"{label}, rate {rate}" for label in labels for rate in (0.1, 0.01)]
@@ -72,6 +73,7 @@ def test_a_config_gives_its_runs_in_its_order(lab):
     assert f"topk({SLIP})" not in Path("runs/e/report.html").read_text("utf-8")
 
 
+@pytest.mark.release
 def test_a_folder_keeps_all_runs_and_warns_once_if_an_earlier_one_wins(lab):
     rows, err = compare(lab, "runs/e")
     assert len(rows) == 6 and not err  # each is shown, so none is displaced
@@ -152,6 +154,7 @@ def test_every_kind_of_sweep_is_found_again(lab, fields):
     assert sorted(x.folder for x in found) == sorted(x.folder for x in trained)
 
 
+@pytest.mark.release
 def test_a_random_sweep_has_the_draws_of_its_last_command(lab, monkeypatch):
     monkeypatch.setattr("bagua_jax.experiments._reports.sweep._draw_figure", touch)
     sweep = {"optimizer.learning_rate": "log(0.01, 0.1)"}

@@ -86,6 +86,7 @@ def cut(kind, length):
     return kind | {"rounds" if "rounds" in kind else "steps": length}
 
 
+@pytest.mark.release
 @for_each(KINDS, WARM, LATE)
 def test_frame_file_terminal_and_summary_show_one_number(seen, kind):
     run = seen(kind)
@@ -159,6 +160,7 @@ def test_a_cost_grows_from_0_and_is_the_sum_of_its_parts(seen, kind):
         assert_equal(N * run.total[link], jobs * listed, link)
 
 
+@pytest.mark.release
 @for_each(matching("^one worker"), "one worker")
 def test_a_worker_alone_pays_no_link_and_keeps_its_uplink_and_rounds(seen, kind):
     run = seen(kind)
@@ -167,6 +169,7 @@ def test_a_worker_alone_pays_no_link_and_keeps_its_uplink_and_rounds(seen, kind)
     assert_equal(took, STEP * run.total["steps"])
 
 
+@pytest.mark.release
 @for_each(["plain", "one worker", "one client in a round", LATE], "one worker")
 def test_compare_gives_a_figure_or_a_reason(seen, kind):
     run = seen(kind)
@@ -177,6 +180,7 @@ def test_compare_gives_a_figure_or_a_reason(seen, kind):
         assert run.compare(network=LINK)[0].figure.axes
 
 
+@pytest.mark.release
 @for_each(matching("^(?!one worker)"), LATE, "one client in a round")
 def test_talking_is_never_free(seen, kind):
     run = seen(kind)
@@ -199,6 +203,7 @@ def test_rounds_are_at_most_the_steps_unless_means_need_each_other(seen, kind):
     assert (so_far["rounds"] <= most * so_far["steps"] + 1e-9).all()
 
 
+@pytest.mark.release
 @for_each({f"{x}": entry(kinds.ON_DRIFT, downlink=x) for x in (True, False)}, "True")
 def test_rounds_follow_recorded_traffic(seen, kind):
     run = seen(kind)
@@ -227,12 +232,14 @@ def test_all_of_the_workers_are_all(seen, kind):
     assert_equal_costs(seen(waiting), seen(some))
 
 
+@pytest.mark.release
 @for_each(kinds.NEVER, "gossip")
 def test_equal_workers_without_a_link_never_wait(seen, kind):
     kind = kind | kinds.TIMED | {"step_seconds": STEP}
     assert_equal_costs(seen(changed(kind, wait="never")), seen(kind))
 
 
+@pytest.mark.release
 @for_each({kind["algorithm"]["name"]: kind for kind in kinds.COMPRESSIBLE}, "ef_sgd")
 def test_compression_saves_traffic_and_nothing_else(seen, kind):
     few = seen(changed(kind, compressor="topk(0.1)"))
@@ -243,12 +250,14 @@ def test_compression_saves_traffic_and_nothing_else(seen, kind):
         assert_equal_costs(whole, seen(kind), COSTS[-2:])
 
 
+@pytest.mark.release
 @for_each(["compressed downlink"], "compressed downlink")
 def test_the_compressor_of_a_server_saves_only_the_downlink(seen, kind):
     assert_equal_costs(seen(kind), seen(EXACT), COSTS[:-1])
     assert seen(kind).total["downlink"] < seen(EXACT).total["downlink"]
 
 
+@pytest.mark.release
 @for_each([*kinds.WITH_A_CLOCK, SAMPLED, "local epochs"], WARM)
 def test_bytes_pay_the_bandwidth_and_rounds_the_latency(seen, kind):
     plain = seen(kind)
@@ -264,6 +273,7 @@ def test_bytes_pay_the_bandwidth_and_rounds_the_latency(seen, kind):
     assert_equal(added("1000gbit@1s"), ways * plain.total["rounds"], rtol=1e-3)
 
 
+@pytest.mark.release
 @for_each([*kinds.WITHOUT_A_SERVER, SAMPLED], "gossip on a star")
 def test_a_clock_agrees_with_the_prediction_where_both_are_alike(seen, kind):
     plain = seen(kind)
@@ -280,6 +290,7 @@ def test_a_clock_agrees_with_the_prediction_where_both_are_alike(seen, kind):
         assert_equal(on_link, plain.predicted(network(KBIT)), rtol=1e-3)
 
 
+@pytest.mark.release
 @for_each(matching("^(?!.*(clock|unfinished|one worker))"), WARM)
 def test_a_run_and_its_resumption_cost_what_one_run_costs(seen, kind):
     whole = seen(kind)
@@ -295,6 +306,7 @@ def test_a_run_and_its_resumption_cost_what_one_run_costs(seen, kind):
             assert_equal(first.total[cost] + rest.total[cost], whole.total[cost], cost)
 
 
+@pytest.mark.release
 @for_each(matching("epochs|second grad|first 2|backup|never"), "local epochs, sampled")
 def test_the_cost_up_to_a_step_does_not_depend_on_later_steps(seen, kind):
     whole = seen(kind)

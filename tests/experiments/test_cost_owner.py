@@ -48,7 +48,7 @@ def keys_read_in(path):
         yield from [text] if KEYS.fullmatch(text) else []
 
 
-@pytest.mark.quick
+@pytest.mark.release
 def test_only_the_accounts_read_costs_by_their_keys():
     paths = (x for x in RUNNER.rglob("*.py") if "_costs" not in x.parts)
     readers = {x.relative_to(RUNNER).as_posix() for x in paths if any(keys_read_in(x))}
@@ -76,6 +76,7 @@ def compare(lab, *flags):
         return [*csv.DictReader(file)], " ".join(out.split())
 
 
+@pytest.mark.release
 def test_on_a_clock_seconds_are_simulated_and_one_client_has_no_bytes(lab):
     fields = {"experiment": "small", "task": "quadratic", "workers": 4, "seconds": 3}
     fields |= CLOCK | {"algorithms": ["gradient_allreduce", LATE]}
@@ -100,6 +101,7 @@ def test_on_a_clock_seconds_are_simulated_and_one_client_has_no_bytes(lab):
         experiments.compare(lab.root / "runs", panel="seconds")
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("always:Final values")
 def test_unequal_budgets_are_not_ranked_in_silence(lab):
     _, _, err = lab.run(algorithms=["gradient_allreduce", LATE], **CLOCK)
@@ -109,6 +111,7 @@ def test_unequal_budgets_are_not_ranked_in_silence(lab):
     assert "unequal budgets" in (lab.root / "runs/small/report.html").read_text("utf-8")
 
 
+@pytest.mark.release
 def test_a_baseline_of_one_worker_is_compared_with_care(lab):
     single = {"name": "gradient_allreduce", "label": "single", "workers": 1}
     lab.run(where="simulate", algorithms=[single, "bytegrad"])

@@ -240,6 +240,7 @@ def shows(error, function):
 # --- mistakes ---
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("mistake", [typo, wrong_shape])
 @pytest.mark.parametrize("way", WAYS)
 def test_an_error_in_a_method_has_its_line(way, mistake):
@@ -255,6 +256,7 @@ def test_an_error_in_a_loss_is_that_of_plain_jax(way, mistake):
     assert way.__name__ not in said(error)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", WAYS)
 def test_a_state_that_changes_its_structure_is_named_by_its_field(way):
     assert "['last']" in said(error_of(way, forgets="structure"))
@@ -268,11 +270,13 @@ def test_simulate_names_a_state_or_updates_of_another_form():
     assert "updates must be like the parameters" in said(error)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", WAYS)
 def test_a_forgotten_state_is_named(way):
     assert "must return" in said(error_of(way, forgets="state"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", [chain, *RUNS])
 def test_a_forgotten_worker_local_is_named_by_its_field(way):
     message = said(error_of(way, forgets="worker_local"))
@@ -280,11 +284,13 @@ def test_a_forgotten_worker_local_is_named_by_its_field(way):
     assert way is chain or "worker_local" in message
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", [data_parallel, exchange, local_training, simulate])
 def test_the_other_ways_need_no_worker_local(way):
     jax.tree.map(np.testing.assert_array_equal, way(forgets="worker_local"), way())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("way", "words"),
     [
@@ -315,7 +321,7 @@ def test_a_debugger_opens_in_the_frame_of_a_cell(way, monkeypatch):
     assert isinstance(error.__cause__, AttributeError)
 
 
-@pytest.mark.release_except("plain")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "fields", [{"task": "digits"}, EPOCHS], ids=["plain", "epochs"]
 )
@@ -340,6 +346,7 @@ def test_a_method_is_judged_on_the_model_of_its_task(fields):
     assert 100 <= sum(map(np.count_nonzero, jax.tree.leaves(finished.model()))) <= 200
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("step", "words"),
     [
@@ -389,10 +396,10 @@ def test_python_is_told_keywords(capsys):
 # --- JAX's flags ---
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "way", [data_parallel, exchange, local_training, *RUNS, simulate]
 )
-@pytest.mark.release_except("plain_run", "simulate", "local_training")
 def test_debug_nans_names_the_line_of_a_method(way):
     with jax.debug_nans(True):
         error = error_of(way, change=makes_nan)
@@ -407,11 +414,11 @@ def compressed_exchange(**mistake):
     return exchange(codec=compressors.blockwise(8, 128), **mistake)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("layer", [makes_nan, discards_nan], ids=["loss", "gradient"])
 @pytest.mark.parametrize(
     "way", [exchange, compressed_exchange, local_training, simulated_local_training]
 )
-@pytest.mark.release_except("compressed_exchange-loss", "local_training-gradient")
 def test_debug_nans_names_the_line_of_a_loss(way, layer):
     with jax.debug_nans(True):
         error = error_of(way, layer=layer)
@@ -419,7 +426,7 @@ def test_debug_nans_names_the_line_of_a_loss(way, layer):
     assert f"({layer.__name__})" in str(error)
 
 
-@pytest.mark.release_except("run")
+@pytest.mark.release
 @pytest.mark.parametrize("way", ["run", "simulate", "exchange"])
 def test_debug_nans_names_the_line_of_a_compressor(way):
     exact = compressors.cast("bfloat16")
@@ -450,9 +457,9 @@ def test_debug_infs_names_the_line():
         simulate(change=lambda x: 1 / (x - x))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("flag", ["debug_nans", "disable_jit"])
 @pytest.mark.parametrize("way", [plain_run, sweep, sampled, federated])
-@pytest.mark.release_except("plain_run-debug_nans")
 def test_flags_change_no_result_of_a_run(way, flag, monkeypatch, tmp_path_factory):
     expected = way(change=discards_nan)[0].model()
     monkeypatch.chdir(tmp_path_factory.mktemp("again"))
@@ -462,6 +469,7 @@ def test_flags_change_no_result_of_a_run(way, flag, monkeypatch, tmp_path_factor
     jax.tree.map(close, found, expected)
 
 
+@pytest.mark.release
 def test_without_jit_a_debugger_finds_values_in_the_method():
     with jax.disable_jit(), jax.debug_nans(True):
         error = error_of(plain_run, change=makes_nan)
@@ -470,6 +478,7 @@ def test_without_jit_a_debugger_finds_values_in_the_method():
     assert len(np.asarray(frame.f_locals["x"].val)) == 2  # a row for each worker
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", [*LOOPS, compressed_exchange])
 def test_no_tracer_leaks(way):
     with jax.checking_leaks():

@@ -48,7 +48,7 @@ FORMS = {
 }
 
 
-@pytest.mark.release_except("chunks")
+@pytest.mark.release
 @pytest.mark.parametrize("form", FORMS)
 def test_each_form_has_the_plain_loss_and_gradient(form, monkeypatch):
     for (module, name), value in FORMS[form].items():
@@ -67,6 +67,7 @@ def test_each_form_has_the_plain_loss_and_gradient(form, monkeypatch):
         np.testing.assert_allclose(found, expected, atol=2e-5)
 
 
+@pytest.mark.release
 def test_a_frequent_token_keeps_its_gradient_in_bfloat16():
     params = jax.jit(MODEL.init)(jax.random.key(0))
     tokens = np.ones((128, 17), np.int32)
@@ -105,6 +106,7 @@ def operations(function, *args):
     return {eqn.primitive.name for eqn in equations}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("window", [10, 11])
 def test_a_gpu_gets_cudnn_for_even_windows_and_its_host_runs_too(window, monkeypatch):
     cudnn_on_cpu.install(monkeypatch.setattr)

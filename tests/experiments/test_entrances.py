@@ -51,6 +51,7 @@ def own(lab, plain, monkeypatch):
     return sys.modules["own"]
 
 
+@pytest.mark.release
 def test_one_config_gives_the_same_numbers_and_bytes_everywhere(lab, own):
     def task():
         third = np.asarray(jnp.ones(4) / 3)
@@ -77,7 +78,7 @@ def test_one_config_gives_the_same_numbers_and_bytes_everywhere(lab, own):
     assert len(sent) == 1
 
 
-@pytest.mark.release_except("1048576")
+@pytest.mark.release
 @pytest.mark.parametrize("kept_bytes", [0, 2**20])
 def test_a_sweep_makes_and_hashes_data_once_for_each_seed(own, monkeypatch, kept_bytes):
     calls = []
@@ -96,7 +97,7 @@ def test_a_sweep_makes_and_hashes_data_once_for_each_seed(own, monkeypatch, kept
         assert [*map(calls.count, ["make", "hash", "judge"])] == [2, 2, judged]
 
 
-@pytest.mark.release_except("loss-turns")
+@pytest.mark.release
 @pytest.mark.parametrize("way", ["batched", "turns", "devices", "epochs"])
 @pytest.mark.parametrize("part", ["loss", "init", "evaluate"])
 def test_each_seed_has_the_statistics_of_its_data(
@@ -145,6 +146,7 @@ def test_threads_train_their_own_objects(own):
         assert [*pool.map(trial, [1.0, 2.0])] == [[1], [2]]
 
 
+@pytest.mark.release
 def test_a_swept_schedule_drops_at_its_step_and_claims_are_named(own, capsys):
     def drop(peak: float, share: float = 0.5, *, steps):
         return lambda count: jnp.where(count < share * steps, peak, 0)
@@ -160,6 +162,7 @@ def test_a_swept_schedule_drops_at_its_step_and_claims_are_named(own, capsys):
     assert "does not check the config's claims" in capsys.readouterr().out
 
 
+@pytest.mark.release
 def test_each_rate_of_a_sweep_has_its_own_uplink(own):
     @algorithm("local optimizer")
     def skipping(learning_rate, *, axis_name):

@@ -106,9 +106,7 @@ def executed(run, monkeypatch):
     return np.array(is_busy[:-1])
 
 
-@pytest.mark.release_except(
-    "zero_one_adam", "hierarchical_averaging", "diloco", "growing", "late_coin"
-)
+@pytest.mark.release
 @pytest.mark.parametrize("case", CASES)
 def test_the_reported_rounds_are_the_steps_that_communicate(case, monkeypatch):
     run = run_of(CASES[case], optimizer={"learning_rate": "cosine(0.1)"})
@@ -234,7 +232,7 @@ def test_a_resumed_run_goes_on_in_its_phases_which_may_have_equal_shares(lab):
     assert (first.summary["rounds"], run.summary["rounds"]) == (2, 3)
 
 
-@pytest.mark.release_except("steps")
+@pytest.mark.release
 @pytest.mark.parametrize("fields", [{}, {"local_epochs": 1}], ids=["steps", "epochs"])
 def test_the_links_of_a_server_follow_the_phases(lab, fields):
     fields = fields | {"participation": 0.5, "optimizer": {"learning_rate": 0.1}}

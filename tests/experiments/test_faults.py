@@ -216,6 +216,7 @@ def full_disk(room: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
+@pytest.mark.release
 def test_a_full_disk_stops_the_run_and_corrupts_nothing(lab, monkeypatch):
     changes = {"task": "digits", "algorithms": ["decentralized"]}
     lab.run(output="whole", **changes)

@@ -100,6 +100,7 @@ def test_the_downlink_is_what_a_client_missed_or_the_model(participation, messag
     assert cohorts.catching_up(run, message, 100) == pytest.approx(np.mean(costs), 0.02)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 @pytest.mark.parametrize("name", ["c_lp_s", "gather_mean", "linear_mean", "ring_mean"])
 def test_every_compressed_mean_takes_the_weights(name, n):
@@ -117,7 +118,7 @@ def test_every_compressed_mean_takes_the_weights(name, n):
         np.testing.assert_allclose(found[-1], np.average(rows, 0, weights), atol=1e-5)
 
 
-@pytest.mark.release_except("2")
+@pytest.mark.release
 @pytest.mark.parametrize("cohort", [2, 12])  # more than there are host devices
 def test_bytes_include_the_state_of_the_model(lab, plain, cohort):
     changes = {"task": "own_federated:task(has_state=true)", "sharding": "iid"}
@@ -174,7 +175,7 @@ def test_start_from_takes_the_model_of_the_server_inside_a_round(lab, plain):
     assert lab.lines("local_sgd", "next")[0]["eval/x0"] == last == before != 1
 
 
-@pytest.mark.release_except("changes0")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "changes", [{}, {"participation": 2}, {"where": "devices", "sharding": "iid"}]
 )

@@ -32,7 +32,7 @@ def numbers(text, label):
     return [*map(float, re.findall(r"[\d.]+", row)[:4])]
 
 
-@pytest.mark.release_except("fedavg")
+@pytest.mark.release
 @pytest.mark.parametrize("label", ["fedavg", "fedadam", "fedprox", "scaffold"])
 def test_the_first_config_gives_its_table(reader, label):
     flags = "--algorithms", label, "--no-figures"
@@ -67,6 +67,7 @@ def test_the_further_entries_send_less(reader):
     assert re.search(r"^sparse +\S+ +\S+ +[\d.]+ B ", out, re.M)
 
 
+@pytest.mark.release
 def test_the_custom_aggregator_clips_each_change_and_trains(reader):
     scope = {}
     exec(PAGE.code("robust.py"), scope)

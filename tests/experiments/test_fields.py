@@ -127,7 +127,7 @@ def result(lab, monkeypatch):
     return once
 
 
-@pytest.mark.release_except("clip_before-local_epochs", "clip_before-async")
+@pytest.mark.release
 @pytest.mark.parametrize("loop", LOOPS)
 @pytest.mark.parametrize("field", VALUES)
 def test_a_field_changes_the_result_or_is_refused(result, field, loop):

@@ -12,6 +12,7 @@ TWO = {
 }
 
 
+@pytest.mark.release
 def test_runs_are_read_back_as_they_were_written(lab):
     assert lab.run(**TWO)[0] == 0
     runs = experiments.load(lab.root / "runs")

@@ -134,6 +134,7 @@ def test_closures_differ_and_train_again_but_a_baseline_does_not():
     assert baseline == exact and edited.metrics == still.metrics
 
 
+@pytest.mark.release
 def test_a_task_follows_the_variables_of_its_cell(monkeypatch):
     sizes = {}
     task = slope(sizes)

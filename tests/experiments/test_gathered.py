@@ -79,7 +79,7 @@ FIELDS = {
 NODES = {"nodes": {"per_node": 2}, "real_nodes": {"per_node": 2, "where": "devices"}}
 
 
-@pytest.mark.release_except("median-simulate", "median-devices")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("rule", "place"),
     [

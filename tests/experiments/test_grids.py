@@ -132,7 +132,7 @@ GRIDS = {  # fields, the swept number, the name of the compiled step, lowered li
 }
 
 
-@pytest.mark.release_except("large", "devices")
+@pytest.mark.release
 @pytest.mark.parametrize("name", GRIDS)
 def test_a_grid_compiles_once_and_equals_a_single_run(
     lab, sweep, compiled, monkeypatch, name
@@ -246,6 +246,7 @@ def test_a_grid_of_peaks_names_a_missing_learning_rate(sweep):
     assert status == 2 and "algorithms.qadam.learning_rate is missing" in out
 
 
+@pytest.mark.release
 def test_each_run_gets_a_program_if_the_shared_one_fails(
     lab, sweep, own_code, monkeypatch
 ):
@@ -273,7 +274,7 @@ SETTINGS = {
 }
 
 
-@pytest.mark.release_except("scaffold")
+@pytest.mark.release
 @pytest.mark.parametrize("name", SETTINGS)
 def test_a_round_in_one_call_has_the_bits_of_single_steps(
     lab, plain, compiled, monkeypatch, name

@@ -28,7 +28,7 @@ def storing(learning_rate):
     return optax.chain(optax.scale_by_adam(), scale)
 
 
-@pytest.mark.release_except("injected-resume_from-*")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "field", "rates"),
     [
@@ -91,12 +91,14 @@ def launch(lab, **fields) -> subprocess.CompletedProcess:
     )
 
 
+@pytest.mark.release
 def test_processes_with_different_data_are_refused(lab):
     done = launch(lab, task=f"{__name__}:shifted", seed=1)
     said = " ".join((done.stdout + done.stderr).split())
     assert done.returncode == 1 and "data differ between processes" in said
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize(
     ("field", "method", "changes"),

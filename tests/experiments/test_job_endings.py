@@ -128,6 +128,7 @@ def metrics(output: str) -> list[bytes]:
 # --- edits ---
 
 
+@pytest.mark.release
 def test_jobs_and_the_rest_train_the_code_that_was_submitted(command):
     for part in range(2):
         command(f"sweep config.yaml --grid seed=0,1 --output calm --part {part}/2")
@@ -169,6 +170,7 @@ def test_a_job_goes_on_with_changed_data_and_notes_it(command, lab, monkeypatch)
     assert "graph.csv changed after this job was submitted" in log.read_text()
 
 
+@pytest.mark.release
 def test_a_requeued_run_without_a_copy_asks_before_it_mixes_two_versions(
     command, monkeypatch
 ):
@@ -332,6 +334,7 @@ def test_an_elastic_worker_says_that_it_leaves_its_gpus_unused(monkeypatch, caps
     assert "computes on CPUs" in capsys.readouterr().err
 
 
+@pytest.mark.release
 def test_no_secret_is_printed_or_stored(command, monkeypatch):
     for name in "BAGUA_JAX_SECRET", "SLURM_JWT", "WANDB_API_KEY", "NCCL_UNKNOWN":
         monkeypatch.setenv(name, f"planted-{name}")

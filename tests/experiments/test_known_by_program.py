@@ -125,8 +125,7 @@ def session(lab, plain, monkeypatch):
     return Session(monkeypatch)
 
 
-@pytest.mark.release_except("y-data")
-@pytest.mark.quick
+@pytest.mark.release
 @pytest.mark.parametrize(("setting", "part"), [("target", "task"), ("y", "data")])
 def test_a_setting_repeats_the_run_and_its_undoing_does_not(
     session, capsys, setting, part
@@ -142,6 +141,7 @@ def test_a_setting_repeats_the_run_and_its_undoing_does_not(
     assert len(experiments.load("runs")) == 1  # with no warning of the edit
 
 
+@pytest.mark.release
 def test_a_job_asks_about_other_constants_and_starts_again_with_other_shapes(session):
     session.monkeypatch.setenv("SLURM_JOB_ID", "1")
     session.stop()
@@ -197,6 +197,7 @@ def test_a_job_follows_its_own_settings_but_not_what_a_restart_changes(session):
     assert session.train() == (2, [1, 2])
 
 
+@pytest.mark.release
 def test_a_script_with_a_loop_continues_each_of_its_tasks(session):
     session.restart(name="__main__")
     session.train(session.study.make(y=1.0))
@@ -212,6 +213,7 @@ def test_a_script_with_a_loop_continues_each_of_its_tasks(session):
             assert session.train(session.study.make(y=y), reuse=True) == (y, [])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["study", "__main__"])
 def test_the_files_decide_about_code_on_the_host(session, capsys, name):
     edited = STUDY.replace("1 * x", "2 * x")
@@ -221,6 +223,7 @@ def test_the_files_decide_about_code_on_the_host(session, capsys, name):
     assert "does not show the code of pure_callback" in capsys.readouterr().out
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_on_host", [True, False])
 def test_a_script_gets_the_result_of_its_arguments(session, monkeypatch, is_on_host):
     def shown(x):
@@ -239,6 +242,7 @@ def test_a_script_gets_the_result_of_its_arguments(session, monkeypatch, is_on_h
     assert is_on_host or train("1", "--plot") == (1, [])
 
 
+@pytest.mark.release
 def test_a_script_gets_the_result_of_its_variables(session, monkeypatch):
     text = "import os" + STUDY.replace("1 * x", "int(os.environ['FACTOR']) * x")
 
@@ -274,6 +278,7 @@ def test_a_script_that_calls_main_gets_the_result_of_its_arguments(
     assert train(own=["twice"]) == (2, [2])
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:.*has other constants")
 def test_a_sweep_is_kept_if_its_task_holds_a_seeded_generator(session):
     grid = {"seed": [0, 1]}
@@ -281,6 +286,7 @@ def test_a_sweep_is_kept_if_its_task_holds_a_seeded_generator(session):
     assert session.train("study:seeded", sweep=grid) == (value, [])
 
 
+@pytest.mark.release
 def test_an_upgrade_asks_about_a_cell_once_and_the_next_edit_shows(session):
     session.train(session.study.make(1.0))
     session.upgrade()
@@ -291,6 +297,7 @@ def test_an_upgrade_asks_about_a_cell_once_and_the_next_edit_shows(session):
     assert session.train(session.study.make(2.0)) == (2, [1, 2])
 
 
+@pytest.mark.release
 def test_an_upgrade_with_an_edit_trains_nothing_unasked(session):
     session.train()
     session.upgrade()
@@ -308,6 +315,7 @@ def test_an_upgrade_with_the_same_program_asks_nothing(session):
     assert session.train() == (0, [])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("change", ["upgrade", "setting", "code", "data"])
 def test_a_requeued_job_continues_only_with_its_code_and_data(session, change):
     session.monkeypatch.setenv("SLURM_JOB_ID", "1")
@@ -329,6 +337,7 @@ def test_a_requeued_job_continues_only_with_its_code_and_data(session, change):
     assert session.saved == []
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("sweep", [None, {"seed": [0]}])
 def test_a_split_without_a_seed_is_not_continued(session, sweep):
     session.study.drawn = lambda: session.study.make(y=np.random.default_rng().random())
@@ -366,6 +375,7 @@ def test_a_new_label_takes_no_run_of_another_program(session):
     assert session.train(algorithms=[other]) == (2, [1, 2])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("sweep", [None, {"seed": [0, 1]}])
 def test_a_module_that_turns_on_64_bits_has_them_in_every_call(session, sweep):
     Path("study.py").write_text(f"{STUDY}jax.config.update('jax_enable_x64', True)")
@@ -387,6 +397,7 @@ def capped(cap, least=jax.numpy.minimum):
     return functools.partial(method, learning_rate=0.5)
 
 
+@pytest.mark.release
 def test_a_grid_traces_once_for_each_method_and_our_own_code_never(session):
     calls = []
     of = traced._digest
@@ -415,6 +426,7 @@ def test_a_method_that_reads_its_rate_in_python_is_traced_for_each(plain):
     assert trace(1.0, 3.0).differences(trace(2.0, 3.0)) == ("method",)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("method", "fields"),
     [
@@ -444,7 +456,7 @@ def test_a_custom_partition_counts_as_data(session):
     assert trace(8).differences(trace(9)) == ("data",)
 
 
-@pytest.mark.release_except("rate")
+@pytest.mark.release
 @pytest.mark.parametrize("edit", ["rows", "ridge", "start", "rate", "cap"])
 def test_problems_partials_and_schedules_repeat_only_their_runs(session, edit):
     def train(rows=1.0, ridge=1.0, start=1.0, rate=1.0, cap=1.0):
@@ -466,6 +478,7 @@ def test_problems_partials_and_schedules_repeat_only_their_runs(session, edit):
     assert train() == first
 
 
+@pytest.mark.release
 def test_a_task_of_a_model_follows_a_setting_of_its_initializer(lab):
     start = SimpleNamespace(value=0.0)
     net = nn.Dense(1, kernel_init=lambda _, shape, dtype: jnp.full(shape, start.value))
@@ -479,7 +492,7 @@ def test_a_task_of_a_model_follows_a_setting_of_its_initializer(lab):
 # --- the three rules ---
 
 
-@pytest.mark.release_except("stopped-target", "job-y")
+@pytest.mark.release
 @pytest.mark.parametrize("setting", ["target", "y"])
 @pytest.mark.parametrize("case", ["stopped", "job", "pruned in a job"])
 def test_another_setting_starts_again_and_can_be_undone(session, capsys, case, setting):
@@ -494,6 +507,7 @@ def test_another_setting_starts_again_and_can_be_undone(session, capsys, case, s
     assert session.train() == (0, [] if case == "job" else [2])
 
 
+@pytest.mark.release
 def test_a_stopped_run_goes_on_only_if_just_its_initial_weights_differ(session):
     def start(weight, **settings):
         session.restart()
@@ -508,6 +522,7 @@ def test_a_stopped_run_goes_on_only_if_just_its_initial_weights_differ(session):
         assert session.train(start(5.0)) == (1, [2])
 
 
+@pytest.mark.release
 def test_a_new_job_starts_a_stopped_run_again_for_a_scripts_settings(session):
     def job(number, target):
         session.monkeypatch.setenv("SLURM_JOB_ID", number)
@@ -521,6 +536,7 @@ def test_a_new_job_starts_a_stopped_run_again_for_a_scripts_settings(session):
     assert session.train(job("3", "1.0")) == (1, [2])
 
 
+@pytest.mark.release
 def test_unseeded_weights_hide_no_setting_of_the_loss(session):
     def init(key):
         return jnp.full(1, np.random.default_rng().uniform(0, 1e-6))
@@ -534,6 +550,7 @@ def test_unseeded_weights_hide_no_setting_of_the_loss(session):
     assert session.train("study:drawn") == (2, [1, 2])
 
 
+@pytest.mark.release
 def test_a_requeued_script_with_a_loop_continues_each_of_its_tasks(session):
     session.monkeypatch.setenv("SLURM_JOB_ID", "1")
     session.restart(name="__main__")
@@ -545,6 +562,7 @@ def test_a_requeued_script_with_a_loop_continues_each_of_its_tasks(session):
         assert session.train(session.study.make(y=y)) == (y, steps)
 
 
+@pytest.mark.release
 def test_the_kind_of_device_may_excuse_a_cell_and_the_processor_may_not(session):
     def began_on(devices):
         run = session.run.run
@@ -561,6 +579,7 @@ def test_the_kind_of_device_may_excuse_a_cell_and_the_processor_may_not(session)
     assert session.train(session.study.make(1.0, y=1.0)) == (2, [1, 2])
 
 
+@pytest.mark.release
 def test_an_upgrade_asks_once_for_all_runs_and_then_warns_for_good(session):
     both = {"algorithms": ["gradient_allreduce", "decentralized"]}
     session.train(**both)
@@ -573,6 +592,7 @@ def test_an_upgrade_asks_once_for_all_runs_and_then_warns_for_good(session):
         assert len(said) == 1 and session.saved == []
 
 
+@pytest.mark.release
 def test_methods_that_had_other_versions_of_a_cells_task_are_named(session):
     session.train(session.study.make(1.0))
     session.train(session.study.make(1.0), algorithms=["decentralized"])

@@ -96,7 +96,7 @@ def holds(text, truth):
 # --- costs to a target ---
 
 
-@pytest.mark.release_except("rounds", "predicted")
+@pytest.mark.release
 @pytest.mark.parametrize("cost", [*numbers.COSTS, "samples", "seconds"])
 def test_a_cost_and_its_gain_are_close_to_the_truth_or_hold_it(fine, compare, cost):
     flags = {"until": 1e-6, "against": cost, "by": "algorithm"}
@@ -193,7 +193,7 @@ def test_rounds_and_bytes_are_those_that_each_seed_drew(fine):
     assert (drawn[0] != drawn[1]).any()
 
 
-@pytest.mark.release_except("sampled")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "fields",
     [
@@ -346,6 +346,7 @@ def sites(train):
     return train("fedavg", pooled, batch_size=256, **fields)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "flags",
     [{}, {"best": True, "panel": "rounds"}, {"panel": "algorithm"}, {"until": "end"}],

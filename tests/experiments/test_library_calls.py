@@ -45,6 +45,7 @@ def test_an_object_has_the_run_of_its_text_unless_its_size_is_wrong():
         train("decentralized", topology=topologies.ring(8))
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:.*cannot be compared")
 def test_a_run_under_the_name_of_an_object_is_still_reused(monkeypatch):
     with monkeypatch.context() as version_0_10:
@@ -54,6 +55,7 @@ def test_a_run_under_the_name_of_an_object_is_still_reused(monkeypatch):
     assert train("ef21", compressor=compressors.topk(0.5), reuse=True) == runs
 
 
+@pytest.mark.release
 def test_an_experiment_of_0_10_keeps_its_folders(monkeypatch):
     with monkeypatch.context() as version_0_10:
         version_0_10.setattr(library_calls, "of", lambda thing: None)

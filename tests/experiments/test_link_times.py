@@ -181,6 +181,7 @@ def test_the_arguments_of_a_slowdown_have_names():
     assert (rows[0]["slowdown.factor"], rows[1]["slowdown.sigma"]) == (8, 2)
 
 
+@pytest.mark.release
 def test_an_interrupted_run_with_corrected_times_cannot_go_on(tmp_path, monkeypatch):
     fields = fields_of(SGD, workers=1, checkpoint_every=2, output=str(tmp_path))
     write = member.Member.write

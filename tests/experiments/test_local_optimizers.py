@@ -64,7 +64,7 @@ def test_the_plain_loop_has_every_optimizer_of_configs():
     assert optimizers.OPTIMIZERS.keys() == OPTIMIZERS.keys() - plain.WRAPPERS.keys()
 
 
-@pytest.mark.release_except("novograd-*-devices", "constant_pause-*-simulate")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("algorithm", "where"), [("local_sgd", "simulate"), ("decentralized", "devices")]
 )
@@ -129,6 +129,7 @@ def test_an_optimizer_that_undoes_the_exchange_is_refused(name):
     resolve(fields_of(name, "gradient_allreduce"))
 
 
+@pytest.mark.release
 def test_a_stored_run_of_such_a_config_opens(lab, monkeypatch):
     fields = fields_of("cocob", "local_sgd")
     with monkeypatch.context() as without_checks:
@@ -143,7 +144,7 @@ def test_a_stored_run_of_such_a_config_opens(lab, monkeypatch):
 # --- client_optimizer: reset ---
 
 
-@pytest.mark.release_except("adam-diloco-simulate")
+@pytest.mark.release
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 @pytest.mark.parametrize("algorithm", ["local_sgd", "diloco"])
 @pytest.mark.parametrize(

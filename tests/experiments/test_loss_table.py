@@ -73,7 +73,7 @@ def published():
     return loss_table.measure(trials), trials
 
 
-@pytest.mark.release_except("diloco-100")
+@pytest.mark.release
 @pytest.mark.parametrize(("label", "needed"), [("diloco", 100), ("sparse_loco", 128)])
 def test_the_page_does_not_rank_runs_with_too_few_rounds(published, label, needed):
     rows, trials = published
@@ -91,7 +91,7 @@ def test_the_page_does_not_rank_runs_with_too_few_rounds(published, label, neede
     assert ("DiLoCo with" in short) == (label != "diloco")
 
 
-@pytest.mark.release_except("experiments.frontier-side_by_side")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("study", "name"), [(frontier, "side_by_side"), (late_gradients, "late_gradients")]
 )

@@ -35,6 +35,7 @@ def choco(keep):
     return optax.chain(optax.sgd(0.2), tx)
 
 
+@pytest.mark.release
 def test_rounding_errors_of_replicas_do_not_distort_the_rate():
     """The measured rate matches theory while the state shrinks by a factor of 1e19.
 
@@ -198,7 +199,7 @@ def draws_numbers(row) -> bool:
     return bool(graphs.drawn) or any(map(forms.is_draw, [*eqns, *inside]))
 
 
-@pytest.mark.release_except("one_bit_adam-learning_rate=0.05-warmup_steps=20-b2=0.9")
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:.*guarantee")
 @pytest.mark.parametrize("row", ROWS, ids=ids(ROWS))
 def test_replicas_differ_for_every_algorithm_that_draws(row):

@@ -369,6 +369,7 @@ def from_a_database(source: str, password: str):
     return tasks.load("quadratic")._replace(title=f"rows of {source}")
 
 
+@pytest.mark.release
 def test_nothing_that_is_made_from_a_stored_run_shows_its_password(lab, monkeypatch):
     source = '"db://ada:made-up-1@db.invalid"'
     task = f"{__name__}:from_a_database({source}, password=made-up-2)"

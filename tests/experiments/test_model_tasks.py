@@ -244,6 +244,7 @@ def test_a_model_of_each_library_learns_on_devices(name, lab, monkeypatch):
         assert on_devices["wire"]["bytes_per_worker"] == 2 * 3 / 4 * 33 * 4
 
 
+@pytest.mark.release
 def test_equinox_layers_compute_what_they_do_under_a_named_axis():
     task, key = (
         from_model(make_equinox, X, Y, loss=lambda y, _: y**2),

@@ -94,7 +94,7 @@ def drawn(network, *inputs) -> dict:
     return jax.tree.map(lambda x: rng.normal(0, 0.3, x.shape).astype(x.dtype), shapes)
 
 
-@pytest.mark.release_except("speech_transformer")
+@pytest.mark.release
 @pytest.mark.parametrize("name", SMALL)
 def test_small_models_run_and_their_parameters_get_gradients(name):
     network, inputs, expected = SMALL[name]

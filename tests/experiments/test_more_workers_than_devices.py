@@ -32,6 +32,7 @@ def losses(lab, output):
     return [x["train/loss"] for x in lab.lines("decentralized", output)[1:]]
 
 
+@pytest.mark.release
 def test_a_run_keeps_its_losses_and_bytes_and_continues_on_other_devices(lab, gpus):
     assert lab.run(output="own", **RING)[0] == 0
     gpus(4)

@@ -81,7 +81,7 @@ def assert_model(found, due):
     np.testing.assert_allclose(np.concatenate(found.model()), due, atol=2e-5)
 
 
-@pytest.mark.release_except("fedprox-*-epochs")
+@pytest.mark.release
 @pytest.mark.parametrize("length", [{}, {"local_steps": 3}], ids=["epochs", "steps"])
 @pytest.mark.parametrize(
     ("name", "field", "given"),

@@ -55,7 +55,7 @@ def of_client(x, own):
     return value.sum(), slope @ rows, rows.T @ (curvature[:, None] * rows)
 
 
-@pytest.mark.release_except("equal", "size", "quadratic", "custom by size")
+@pytest.mark.release
 @pytest.mark.parametrize("name", CASES)
 def test_the_metrics_are_those_of_the_weighted_clients(name, tmp_path, monkeypatch):
     task, l2, fields, is_by_size = CASES[name]

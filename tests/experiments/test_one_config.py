@@ -53,7 +53,7 @@ def test_own_fields_give_the_run_of_a_separate_config(length):
         assert (a, a.folder) == (b, b.folder)
 
 
-@pytest.mark.release_except("devices")
+@pytest.mark.release
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 def test_a_separate_command_finds_the_run_of_an_entry(lab, where):
     fields = {"where": where, "algorithms": [SINGLE | {"workers": 1}, "bytegrad"]}
@@ -127,6 +127,7 @@ def test_a_grid_writes_a_task_as_its_flag_does():
     assert re.fullmatch(r"table\(path=t.csv, layers=[123]\)", task)
 
 
+@pytest.mark.release
 def test_each_task_has_its_own_best_rate(lab):
     fields = {"task": "libsvm", "batch_size": "full", "workers": 3, "optimizer": "sgd"}
     path = lab.config(**fields, where="simulate", output=str(lab.root))
@@ -140,6 +141,7 @@ def test_each_task_has_its_own_best_rate(lab):
     assert {run.run.task for run in kept} == {"libsvm(l2=1/100)"}
 
 
+@pytest.mark.release
 def test_a_grid_may_list_problems(lab, capsys):
     def problem(target, workers=2):
         rows = np.full((workers, 3), target)
@@ -176,6 +178,7 @@ def test_a_fraction_is_a_number():
 # --- warnings ---
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("compressor", ["sign(l1)", "minmax_uint8", "topk(0.1)"])
 def test_a_server_that_compresses_again_warns_once(compressor):
     def said(plan=None, **fields):
@@ -243,6 +246,7 @@ def test_flags_and_grids_reach_an_own_optimizer(lab):
         )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("command", ["run", "sweep --grid seed=0,1"])
 @pytest.mark.parametrize(
     ("entry", "optimizer", "words", "cured"),
@@ -271,6 +275,7 @@ def test_an_unequal_comparison_is_refused_with_a_cure(
     assert lab.main(command, path, "--check", *flags)[0] == 0
 
 
+@pytest.mark.release
 def test_the_keyword_optimizer_follows_the_same_rule(lab):
     def said(optimizer, *algorithms):
         path = lab.config(output=str(lab.root), algorithms=[*algorithms], workers=2)
@@ -282,6 +287,7 @@ def test_the_keyword_optimizer_follows_the_same_rule(lab):
     assert "optimizer has no effect" in message
 
 
+@pytest.mark.release
 def test_a_run_of_an_earlier_version_keeps_its_settings(lab):
     fields = {"algorithms": [QADAM], "where": "simulate", "steps": 3}
     assert lab.run(**fields)[0] == 0

@@ -55,6 +55,7 @@ def test_a_label_in_another_case_renames_the_run(lab, monkeypatch):
     assert found.folder.name[:3] == found.summary["label"] == found.run.label == "SGD"
 
 
+@pytest.mark.release
 def test_data_on_another_drive_are_trained_on_and_compared(lab, monkeypatch):
     table = lab.root / "table.csv"
     relpath = os.path.relpath

@@ -68,8 +68,7 @@ OUTER = [
 ]
 
 
-@pytest.mark.quick
-@pytest.mark.release_except(DILOCO, "streaming*")
+@pytest.mark.release
 @pytest.mark.parametrize("name", OUTER)
 def test_the_score_changes_only_at_exchanges(lab, name):
     run = train(lab, name, 11)
@@ -155,7 +154,7 @@ def normed():
     return from_model(Normed(), X, Y, test=(X, Y))
 
 
-@pytest.mark.release_except("simulate")
+@pytest.mark.release
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 def test_batch_statistics_are_those_of_the_last_exchange(lab, where):
     run = train(lab, DILOCO, 7, normed(), where=where)
@@ -175,6 +174,7 @@ def test_a_run_with_batch_statistics_is_resumed(lab, workers):
     assert scores(second)[5] == scores(second)[4] < scores(second)[3]
 
 
+@pytest.mark.release
 def test_the_table_says_that_the_last_steps_reached_no_exchange(lab):
     entries = [{"name": "diloco", "local_steps": 5}, "gradient_allreduce"]
     _, out, _ = lab.run(algorithms=entries, where="simulate", steps=12)
@@ -189,7 +189,7 @@ def test_the_table_says_that_the_last_steps_reached_no_exchange(lab):
 STREAMING = "streaming_diloco(local_steps=4, fragments=1, staleness=2)"
 
 
-@pytest.mark.release_except("0.0-diloco*")
+@pytest.mark.release
 @pytest.mark.parametrize("name", [DILOCO, STREAMING, "eager_diloco(local_steps=4)"])
 @pytest.mark.parametrize("sigma", [0.0, 1e-4])
 def test_theory_predicts_the_model_that_is_scored(lab, name, sigma):

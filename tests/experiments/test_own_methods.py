@@ -109,7 +109,7 @@ def models(lines):
     return [[x[f"eval/x{i}"] for i in range(4)] for x in lines]
 
 
-@pytest.mark.release_except("mimelite-2")
+@pytest.mark.release
 @pytest.mark.parametrize("epochs", [2, None])
 @pytest.mark.parametrize("name", LINKS)
 def test_a_published_method_equals_numpy(lab, plain, name, epochs):
@@ -140,6 +140,7 @@ def test_a_published_method_equals_numpy(lab, plain, name, epochs):
         assert summary["epochs"] == pytest.approx(passes * share)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "fields",
     [EPOCHS, COMMON, COMMON | {"participation": None, "where": "devices"}],
@@ -186,6 +187,7 @@ def test_runs_of_one_program_have_their_own_clients(lab, plain):
     assert last[0]["method/noise"] != last[3]["method/noise"]
 
 
+@pytest.mark.release
 def test_compare_plots_a_recorded_number(lab, plain):
     assert lab.run(**EPOCHS, algorithms=["local_sgd", "own_methods:fednova"])[0] == 0
     figure = lab.root / "tau.png"
@@ -223,6 +225,7 @@ def test_a_step_gets_its_client_outside_of_the_runner():
     )
 
 
+@pytest.mark.release
 def test_a_method_with_client_may_compute_with_local_steps(lab, plain):
     lines = run(lab, {"name": "own_methods:fednova", "by_argument": True}, **EPOCHS)
     due, _ = in_numpy(plain, "fednova", 2)
@@ -239,7 +242,7 @@ def test_statistics_that_never_reach_the_model_are_not_checked(lab, plain):
     np.testing.assert_allclose(models(fixed), models(fedavg), atol=1e-5)
 
 
-@pytest.mark.release_except("1.0-16-4-1")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("participation", "steps", "eval_every", "warned"),
     [(1.0, 16, 4, 1), (2, 16, 4, 1), (1.0, 20, 10, 0), (None, 16, 4, 0)],
@@ -255,6 +258,7 @@ def test_steps_that_a_result_lacks_are_named(
     assert ("the last 6 only cost time. Add 4" in complaint) == bool(warned)
 
 
+@pytest.mark.release
 def test_a_mean_of_integers_is_weighted_without_client(lab, plain):
     lines = run(lab, "own_federated:spelled", **EPOCHS)
     np.testing.assert_allclose(
@@ -305,7 +309,7 @@ def test_a_round_must_leave_the_servers_state_equal(
     assert not [*lab.root.rglob("summary.json")]
 
 
-@pytest.mark.release_except("None")
+@pytest.mark.release
 @pytest.mark.parametrize("epochs", [1, None])
 def test_a_diverged_cohort_is_not_called_unequal(lab, epochs):
     diloco = {"name": "diloco", "local_steps": 1 if epochs else 4, "may_diverge": True}
@@ -321,6 +325,7 @@ def test_a_diverged_cohort_is_not_called_unequal(lab, epochs):
     assert status == 0 and lab.summary("diloco")["diverged"], complaint
 
 
+@pytest.mark.release
 def test_all_clients_have_a_server_if_the_method_can_be_sampled(lab, plain):
     everyone = COMMON | {"participation": 1.0}
     due = models(run(lab, "gradient_allreduce", **everyone))
@@ -333,6 +338,7 @@ def test_all_clients_have_a_server_if_the_method_can_be_sampled(lab, plain):
     assert status == 2 and "Write participation: 1.0" in complaint
 
 
+@pytest.mark.release
 def test_rounds_have_the_declared_length(lab, plain):
     proxskip = {"name": "scaffnew", "local_steps": 1, "probability": 0.25}
     lines = run(lab, proxskip, **COMMON | {"participation": None})
@@ -343,6 +349,7 @@ def test_rounds_have_the_declared_length(lab, plain):
     assert (stored.run.steps, stored.summary["rounds"]) == (20, drawn)
 
 
+@pytest.mark.release
 def test_epochs_name_the_cost_of_second_gradients(lab, plain):
     warnings.simplefilter("default", UserWarning)
     fields = COMMON | {"rounds": None, "epochs": 2}
@@ -382,6 +389,7 @@ def test_check_lists_the_fields_that_travel(lab, plain, field):
     assert f"downlink: {'16 B (the model)' if field == 'x' else more}\n" in out
 
 
+@pytest.mark.release
 def test_the_summary_and_the_report_have_the_fields_that_travel(lab, plain):
     run(
         lab,
@@ -429,6 +437,7 @@ def test_a_method_without_client_resumes_its_local_epochs(lab, plain):
     np.testing.assert_allclose(models(lines)[-1], due, atol=1e-5)
 
 
+@pytest.mark.release
 def test_a_figure_counts_rounds_if_the_config_does(lab, plain, monkeypatch):
     drawn = []
     target = "bagua_jax.experiments._reports.report.draw_all"

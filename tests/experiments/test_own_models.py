@@ -114,7 +114,7 @@ def assert_scored_by_client(net, run, test=TEST):
 # --- scores ---
 
 
-@pytest.mark.release_except("FedBN-sampled")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "fields",
     [{}, {"participation": 2}, {"participation": 2, "where": "devices"}],
@@ -148,7 +148,7 @@ def test_each_row_is_scored_by_its_own_client(train, monkeypatch, entry, fields)
     assert run.summary["wire"]["bytes_per_worker"] == pytest.approx(between_peers)
 
 
-@pytest.mark.release_except("alone")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "entry", [FEDPER | {"local_steps": 2}, "local_only"], ids=["FedPer", "alone"]
 )
@@ -255,7 +255,7 @@ def test_ten_thousand_clients(train, entry):
 # --- other options ---
 
 
-@pytest.mark.release_except("at_once")
+@pytest.mark.release
 @pytest.mark.parametrize("way", ["at_once", "step_by_step"])
 def test_an_optimizer_that_copies_the_model_starts_from_the_clients_own(
     train, monkeypatch, way
@@ -372,6 +372,7 @@ def test_clients_may_begin_with_one_model_but_not_with_an_average(train):
 # --- statements, models and refusals ---
 
 
+@pytest.mark.release
 def test_untrained_clients_are_stated_and_no_average_is_exported(train, lab, capsys):
     task = from_model(Net(), X, Y, clients=OWNERS, test=TEST)
     run = train(FEDPER, task, participation="cyclic(1)")
@@ -416,7 +417,7 @@ def test_own_models_far_from_the_common_optimum_are_not_blamed_on_the_rate(lab):
     assert status == 0 and "fit their own data" in said and "learning rate" not in said
 
 
-@pytest.mark.release_except("FedBN")
+@pytest.mark.release
 @pytest.mark.parametrize("known", baselines.PERSONAL, ids=lambda x: x.name)
 def test_the_line_for_a_papers_name_keeps_its_layers(train, known):
     task = from_model(Net(has_norm=True), X, Y, clients=OWNERS, test=TEST)

@@ -229,6 +229,7 @@ def compared(lab, monkeypatch):
     return compare
 
 
+@pytest.mark.release
 def test_with_a_target_the_best_setting_is_the_cheapest(compared, tmp_path):
     assert "a, rate 0.1" in compared("--best --panel steps")[0]
     out, figure = compared("--best --until 1e-3 --panel steps")

@@ -97,6 +97,7 @@ def gaps_in_numpy(label, rate, seed, steps, ties):
     return gaps
 
 
+@pytest.mark.release
 def test_the_tutorial_has_the_equations_of_the_shipped_method():
     page = {"__name__": "page"}
     exec(PAGE.code("locodl.py"), page)

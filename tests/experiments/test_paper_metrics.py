@@ -62,6 +62,7 @@ def of_scikit_learn(y, predicted):
     }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("max_bytes", [2**26, 200], ids=["at once", "in chunks"])
 @pytest.mark.parametrize("case", ["two", "absent", "padded", "own loss"])
 def test_the_metrics_are_those_of_scikit_learn(case, max_bytes, monkeypatch):
@@ -140,6 +141,7 @@ def test_each_client_has_the_accuracy_of_its_own_tokens():
     assert _fingerprint.of(other.data(0, 1)) != _fingerprint.of(task.data(0, 1))
 
 
+@pytest.mark.release
 def test_a_split_keeps_the_clients_of_100_000():
     owners = RNG.permutation(300_000) % 100_000
     task = from_model(Given(), owners / 1e5, np.zeros(len(owners)), clients=owners)
@@ -244,6 +246,7 @@ def test_numbers_name_clients_in_any_spelling(table):
     np.testing.assert_array_equal(clients.of_test, ids)
 
 
+@pytest.mark.release
 def test_a_run_records_the_results_of_the_model_that_it_returns(table):
     config = {"experiment": "sites", "task": table(COLUMNS), "workers": 3}
     config |= {"sharding": "natural", "steps": 15, "algorithms": ["decentralized"]}

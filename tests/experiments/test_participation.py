@@ -50,7 +50,7 @@ def problem():
     return [train[k].reshape(N, 64, -1).mean(1) for k in ("curvature", "target")]
 
 
-@pytest.mark.release_except("True")
+@pytest.mark.release
 @pytest.mark.parametrize("on_device", [True, False])
 def test_fedavgm_equals_the_simulation_with_clocks(
     lab, problem, on_device, monkeypatch
@@ -136,6 +136,7 @@ def test_a_sampled_run_trains_and_continues_inside_a_round(lab, name):
     assert has_one_model == (name != "local_only")
 
 
+@pytest.mark.release
 def test_a_sweep_samples_each_run_as_if_it_were_alone(lab):
     common = SAMPLED | {"algorithms": [FEDAVG], "batch_size": 8}
     grid = "--grid", "seed=0,1", "optimizer.learning_rate=0.1,0.3"
@@ -197,6 +198,7 @@ def test_full_participation_resumes_on_other_workers(lab, shares):
     assert server == pytest.approx({key: plain[key] for key in server})
 
 
+@pytest.mark.release
 def test_full_participation_continues_from_the_layout_of_format_4(lab, monkeypatch):
     common = {"participation": 1.0, "optimizer": "adam(0.1)"}
     due, _ = trained(lab, FEDAVG, "whole", **common)

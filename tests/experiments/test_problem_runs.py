@@ -48,7 +48,7 @@ FIELDS = {
 }
 
 
-@pytest.mark.release_except("plain", "float64", "devices")
+@pytest.mark.release
 @pytest.mark.parametrize("name", FIELDS)
 def test_a_run_has_the_problems_rows_start_and_loss(lab, name):
     def loss(p, batch):
@@ -80,6 +80,7 @@ def test_a_run_draws_with_replacement_and_reaches_the_floor(lab):
         assert (distances**2).mean() == approx(floor, 0.15)
 
 
+@pytest.mark.release
 def test_a_schedule_is_a_learning_rate(lab):
     problem = theory.from_loss(squares, np.ones(2), (A, Y))
     for schedule in (
@@ -92,6 +93,7 @@ def test_a_schedule_is_a_learning_rate(lab):
         assert np.asarray(run.model()) == approx(due, 1e-5)
 
 
+@pytest.mark.release
 def test_only_another_problem_is_trained_again(lab):
     def summary(weight=1.0, start=1.0, labels=Y):
         def loss(x, batch):
@@ -147,12 +149,7 @@ def table(kind):
 PENALTIES = {"ridge": (0.01, 0.0), "none": (0.0, 0.0), "nonconvex": (0.0, 0.1)}
 
 
-@pytest.mark.release_except(
-    "plain-logistic-nonconvex",
-    "large-logistic-ridge",
-    "unscaled-squares-none",
-    "separable-logistic-none",
-)
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:task. .*no gap")
 @pytest.mark.parametrize("penalty", PENALTIES)
 @pytest.mark.parametrize("name", ["logistic", "squares"])
@@ -248,6 +245,7 @@ def test_compare_takes_only_these_runs_and_returns_the_best(lab, capsys):
         experiments.compare([runs])
 
 
+@pytest.mark.release
 def test_compare_keeps_the_runs_from_before_and_after_an_edit(lab):
     problem = theory.from_loss(squares, np.ones(2), (A, Y))
     runs = []
@@ -282,7 +280,7 @@ def test_a_quadratic_trains_as_it_is_predicted(lab, name):
         )
 
 
-@pytest.mark.release_except("1")
+@pytest.mark.release
 @pytest.mark.parametrize("batch_size", [1, 4])
 def test_a_quadratic_has_the_predicted_noise(lab, batch_size):
     sigma = np.array([0.1, 0.2, 0.3, 0.4])

@@ -362,7 +362,7 @@ sys.exit(cli.main([]))
 """
 
 
-@pytest.mark.release_except("RunError-1")
+@pytest.mark.release
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 @pytest.mark.parametrize(("error", "status"), [("RunError", 1), ("KeyError", 3)])
 def test_a_failing_process_exits_even_if_its_log_is_on_a_full_disk(error, status):

@@ -94,6 +94,7 @@ def shares(*runs):
     }
 
 
+@pytest.mark.release
 def test_gradient_descent_attains_its_bound_on_the_worst_quadratic(train):
     data = np.broadcast_to([0.1, 1.0], (2, 1, 2)), np.zeros((2, 1, 2))
     run = train(rate="1/L_max", task=theory.from_loss(loss, np.array([3.0, 0]), data))
@@ -189,7 +190,7 @@ COVERED = {
 }
 
 
-@pytest.mark.release_except("warm-up")
+@pytest.mark.release
 @pytest.mark.parametrize("name", COVERED)
 def test_a_run_stays_below_its_bound(name, train):
     settings, reached = COVERED[name]
@@ -210,6 +211,7 @@ def test_with_unequal_shards_the_run_and_its_bound_reach_the_optimum(task, train
     assert (measured[: len(bound)] <= bound).all() and bound[-1] < 1e-6 * bound[0]
 
 
+@pytest.mark.release
 def test_a_worker_is_measured_by_its_own_rows(train):
     run = train(task="libsvm(l2=0.01, loss=squares)", workers=4, sharding="label")
     rows = [x["rows"] * np.sqrt(x["weights"])[:, None] for x in run.clients()]
@@ -273,7 +275,7 @@ REFUSED = {
 }
 
 
-@pytest.mark.release_except("shared mask*")
+@pytest.mark.release
 @pytest.mark.parametrize("reason", REFUSED)
 def test_a_refusal_has_its_reason(reason, train):
     run = train(**REFUSED[reason])
@@ -282,7 +284,7 @@ def test_a_refusal_has_its_reason(reason, train):
     assert not re.search("omega=|delta=|params=|shared_optimum", str(raised.value))
 
 
-@pytest.mark.release_except("start_from")
+@pytest.mark.release
 @pytest.mark.parametrize("field", ["start_from", "resume_from"])
 def test_a_run_that_continues_another_is_refused(field, train):
     run = train(**{field: str(train().folder)})
@@ -290,7 +292,7 @@ def test_a_run_that_continues_another_is_refused(field, train):
         run.theory(proved=True)
 
 
-@pytest.mark.release_except("ef21")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["ef21", "gradient_tracking"])
 def test_the_learning_rate_that_a_refusal_names_has_a_proof(name, train):
     def run(rate):
@@ -304,6 +306,7 @@ def test_the_learning_rate_that_a_refusal_names_has_a_proof(name, train):
     assert shares(run(named))[DISTANCE].max() <= 1
 
 
+@pytest.mark.release
 def test_seeds_with_equal_constants_share_their_proof(train, monkeypatch):
     runs = train(DIANA, steps=2, sweep={"seed": range(3)})
     calls = []
@@ -320,6 +323,7 @@ def legend_of(figure):
     return [x.get_text() for x in figure.legends[0].texts]
 
 
+@pytest.mark.release
 def test_compare_draws_a_bound_where_there_is_no_prediction(train, capsys, monkeypatch):
     fields = {"task": "quadratic", "workers": 2, "compute": "float32"}
     entry = EF21 | {"compressor": "topk(0.75)"}
@@ -351,6 +355,7 @@ def test_compare_draws_a_bound_where_there_is_no_prediction(train, capsys, monke
     assert legend_of(figure) == [GD, "ef21 (no theory)", "theory"]
 
 
+@pytest.mark.release
 def test_compare_states_a_bound_and_whether_it_falls_below_the_start(train, capsys):
     run = train(EF21, 0.02, steps=20, task="quadratic", workers=2)
     capsys.readouterr()
@@ -365,6 +370,7 @@ def test_compare_states_a_bound_and_whether_it_falls_below_the_start(train, caps
     assert bound[-1] > start and f"stays above the run's start, {start:.3g}," in said
 
 
+@pytest.mark.release
 def test_compare_gives_one_reason_for_all_runs_without_a_bound(train):
     runs = train([GD, EF21], steps=2, batch_size=4, task="logistic", workers=2)
     with pytest.warns(UserWarning, match="no proved bound") as caught:
@@ -385,6 +391,7 @@ def test_the_config_of_the_manual_has_four_bounds(tmp_path):
         experiments.compare(runs[:1], metric="gradient_norm_sq", theory=True)
 
 
+@pytest.mark.release
 def test_rounding_ends_a_random_bound_as_soon_as_the_run_has_stopped(train):
     options = {"task": "quadratic", "sharding": "label", "workers": 4, "steps": 400}
     entry = {"name": "diana", "compressor": "qsgd(4)"}

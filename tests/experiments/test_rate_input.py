@@ -73,7 +73,7 @@ def optimized(monkeypatch):
     monkeypatch.setattr(stepping, "_options", lambda program: level)
 
 
-@pytest.mark.release_except("sgd")
+@pytest.mark.release
 @pytest.mark.parametrize("name", sorted(optimizers.RATE_IS_LAST))
 def test_an_optimizer_that_says_so_keeps_its_bits(name):
     if name not in optimizers.OPTIMIZERS:

@@ -88,6 +88,7 @@ def rows(runs, **options):
     return {row["run"]: row for row in found}
 
 
+@pytest.mark.release
 def test_no_way_of_reading_imports_what_a_stored_config_names(here, lab):
     Path("their_code.py").write_text(CODE)
     method = {"name": "their_code:method", "wait": {"first": 1}}
@@ -134,6 +135,7 @@ def test_a_stored_config_cannot_call_a_library(here):
     assert not [*here.iterdir()]
 
 
+@pytest.mark.release
 def test_outdated_runs_are_left_out_by_name(here, lab):
     def table(label):
         lines = (f"{k % 7},{k % 3},{'ab'[label(k) % 2]}\n" for k in range(40))
@@ -174,6 +176,7 @@ def scored(**fields):
 RATES = {"optimizer.learning_rate": [1e-4, 0.1]}
 
 
+@pytest.mark.release
 def test_nothing_is_chosen_until_the_direction_is_known(here, capsys):
     runs = train(SGD, task=scored(), sweep=RATES | {"seed": [0, 1]})
     assert "Nothing is ranked" in capsys.readouterr().out
@@ -191,6 +194,7 @@ def test_nothing_is_chosen_until_the_direction_is_known(here, capsys):
     )
 
 
+@pytest.mark.release
 def test_a_task_states_the_direction(here):
     runs = train(SGD, task=scored(better="higher"), sweep=RATES)
     assert experiments.compare(runs, best=True) == runs[1:]
@@ -213,6 +217,7 @@ def test_a_server_has_no_worst_worker(here):
             experiments.compare([each], metric="excess_loss_worker_min")
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:.*has no effect in a run")
 def test_a_short_run_shows_the_bytes_that_it_sent(here, capsys):
     warm = {"name": "qadam", "learning_rate": 0.01, "warmup_steps": 100}
@@ -224,6 +229,7 @@ def test_a_short_run_shows_the_bytes_that_it_sent(here, capsys):
     assert others == [exact, 0]
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:.*are numbered from 1")
 def test_curves_of_other_programs_share_only_what_they_have(here, lab, capsys):
     Path("real.csv").write_text("step,loss,val_loss\n0,3,3\n50,2,2\n100,0.5,1\n")

@@ -50,6 +50,7 @@ def test_calls_add_up_and_a_warm_up_counts_its_models(train, where):
     assert run.summary["wire"]["bytes_per_worker"] == pytest.approx(1.5 * 128 / 3)
 
 
+@pytest.mark.release
 def test_absent_clients_send_nothing_and_a_restart_changes_nothing(train):
     fields = {"participation": "cyclic(2)", "steps": 6}
     run, _, _ = train("local", **fields)
@@ -65,7 +66,7 @@ def test_absent_clients_send_nothing_and_a_restart_changes_nothing(train):
         )
 
 
-@pytest.mark.release_except("simulate")
+@pytest.mark.release
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 def test_a_round_adds_up_unequal_steps_and_the_models_state(train, plain, where):
     run, _, _ = train(
@@ -88,6 +89,7 @@ def test_a_round_adds_up_unequal_steps_and_the_models_state(train, plain, where)
     )
 
 
+@pytest.mark.release
 def test_runs_of_one_program_have_their_own_links(lab, train):
     path = lab.config(
         task="digits",
@@ -111,6 +113,7 @@ def test_runs_of_one_program_have_their_own_links(lab, train):
     assert note in (lab.root / "table.md").read_text("utf-8")
 
 
+@pytest.mark.release
 def test_a_buffer_counts_the_clients_that_have_arrived(train):
     """Equally fast clients arrive in their order, two for each update."""
     arguments = {"local_steps": 1, "wait": {"first": 2}}
@@ -131,12 +134,14 @@ def test_a_record_inside_a_branch_is_refused_with_its_line(train):
     assert "cannot leave a branch" in err and "recording_methods.py, line" in err
 
 
+@pytest.mark.release
 def test_a_skipped_step_has_sent_its_messages(train):
     run, _, _ = train("faulty", {"size": "4", "nan_step": 2}, steps=3, on_nan="skip")
     assert "train/skipped_by" in run.metrics[-1]
     assert_links(run, uplink=[8, 8, 9])
 
 
+@pytest.mark.release
 def test_only_costs_that_rest_on_shares_are_expected(lab):
     marina = {"name": "marina", "compressor": "randk(0.5)", "probability": 0.5}
     periodic = {"name": "local_sgd", "local_steps": 2, "warmup_steps": 2}
@@ -160,6 +165,7 @@ def test_records_replace_the_shares_of_a_branch(train):
     assert recorded in out and expected in out and " 7 B 0 B " in out
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("default::UserWarning")
 @pytest.mark.parametrize("records", [False, True])
 def test_an_uncounted_branch_asks_for_records(train, records):
@@ -168,6 +174,7 @@ def test_an_uncounted_branch_asks_for_records(train, records):
     assert run.summary["uplink_bytes_per_worker"] == (7 if records else None)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("form", ["switch", "update_if", "lax"])
 def test_a_workers_own_condition_leads_to_records(lab, train, form):
     entry = {"name": "recording_methods:trigger", "form": form, "is_own": True}

@@ -429,6 +429,7 @@ def test_lateness_of_an_exchange_is_derived_from_the_algorithms_arguments():
     assert late("streaming_diloco", streaming) == Late(25, 1)
 
 
+@pytest.mark.release
 def test_faster_networks_are_never_slower():
     for overlap in ("none", "transfer"):
         found = what_if_.predict(overlap)

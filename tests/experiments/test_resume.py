@@ -76,6 +76,7 @@ def test_an_interrupted_run_equals_an_uninterrupted_one(lab, monkeypatch, label)
     require_equal(lab, label, "cut", "whole")
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:.*muon takes only matrices")
 def test_a_run_of_an_earlier_version_resumes_with_its_old_optimizer_state(
     lab, monkeypatch
@@ -127,7 +128,7 @@ def uncut(lab) -> tuple:
     return _UNCUT[0]
 
 
-@pytest.mark.release_except("*-write_json-1-False")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("module", "name", "nth", "before"),
     [
@@ -524,6 +525,7 @@ def test_every_kind_of_leaf_round_trips_through_a_checkpoint(tmp_path):
     assert draws[0] == draws[1]
 
 
+@pytest.mark.release
 def test_per_worker_state_is_in_the_checkpoint(lab):
     names = ["bytegrad", "low_precision_decentralized"]
     lab.run(algorithms=[{"name": n} | ALGORITHMS[n] for n in names])

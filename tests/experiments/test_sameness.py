@@ -186,6 +186,7 @@ class Machine:
         self.steps[self.history[-1]] = end
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(x, marks=pytest.mark.release) for x in range(1, 6))]
 )
@@ -294,6 +295,7 @@ def test_a_cache_does_not_hide_an_edit_of_the_data(project):
     assert "starts again" in project.run()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("command", ["run", "sweep"])
 def test_a_new_label_keeps_the_progress(project, command):
     def saved(label, *flags, stops=False):
@@ -306,6 +308,7 @@ def test_a_new_label_keeps_the_progress(project, command):
     assert saved("d", "--overwrite") == [2, 4] and project.loss() == loss
 
 
+@pytest.mark.release
 def test_other_data_at_a_restart_are_named_wherever_the_result_is(project, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "1")
     np.save("cache.npy", np.arange(40.0))
@@ -337,6 +340,7 @@ def test_a_run_that_goes_on_after_an_edit_says_so(project):
     assert "warning" not in project.run() and project.saved == [2, 4]
 
 
+@pytest.mark.release
 def test_a_run_starts_again_with_its_ancestor_but_not_if_that_goes_on(project):
     def fine_tune():
         return project.run(output="fine", start_from=str(project.folder()))
@@ -399,6 +403,7 @@ def test_runs_are_read_through_links_and_with_windows_line_ends(project):
     assert len(experiments.load("chosen")) == 1
 
 
+@pytest.mark.release
 def test_another_batch_in_the_middle_of_an_epoch_is_named(project):
     project.run()
     more = {"resume_from": str(project.folder()), "batch_size": 1}
@@ -434,6 +439,7 @@ def sgd(learning_rate: float):
 """
 
 
+@pytest.mark.release
 def test_a_setting_that_a_module_reads_at_import_is_named_if_it_differs(project):
     def run(gain, *flags, **options):
         Path("gain.json").write_text(json.dumps({"gain": gain}))

@@ -18,7 +18,7 @@ PAGE = Page("docs/tutorials/sites.md")
 MEAN = r"([\d.]+) (?:±|\$\\pm\$) [\d.]+"
 
 
-@pytest.mark.release_except("FedAvg")
+@pytest.mark.release
 @pytest.mark.parametrize("labels", ["FedAvg", "FedAvg,FedProx,SCAFFOLD"])
 def test_the_tutorial_gives_its_numbers(lab, monkeypatch, capsys, labels):
     monkeypatch.chdir(lab.root)
@@ -56,7 +56,7 @@ def test_the_tutorial_gives_its_numbers(lab, monkeypatch, capsys, labels):
     assert status == 2 and "several metrics need a table with a row for each" in err
 
 
-@pytest.mark.release_except("FedPer,Local")
+@pytest.mark.release
 @pytest.mark.parametrize("labels", ["FedPer,Local", "FedAvg,FedPer,Local,Pooled"])
 def test_the_tutorial_ends_with_its_table_by_site(lab, monkeypatch, capsys, labels):
     monkeypatch.chdir(lab.root)

@@ -42,6 +42,7 @@ def spy(monkeypatch, owner, name):
     return calls
 
 
+@pytest.mark.release
 def test_a_command_parses_each_record_once(tmp_path, monkeypatch):
     parsed = spy(monkeypatch, integrity, "_parse_journal")
     slowly = spy(monkeypatch, integrity, "_decode_line")
@@ -67,6 +68,7 @@ def test_damage_within_a_command_is_noticed(tmp_path):
         assert "line 4, was altered" in integrity.read(path, "run").fault
 
 
+@pytest.mark.release
 def test_a_longer_run_and_another_rate_compile_nothing(tmp_path):
     compiling.forget_compiled()
     counts = []
@@ -86,7 +88,7 @@ def test_another_start_trains_again_with_the_same_evaluation(tmp_path, monkeypat
     assert evaluation.compile_judge.cache_info().misses == compiled
 
 
-@pytest.mark.release_except("run")
+@pytest.mark.release
 @pytest.mark.parametrize("command", ["run", "sweep"])
 def test_only_a_change_draws_again(tmp_path, monkeypatch, command):
     figures_drawn = []

@@ -131,6 +131,7 @@ def test_finished_runs_of_other_versions_are_named(write, tmp_path, monkeypatch)
     ]
 
 
+@pytest.mark.release
 def test_only_the_runs_of_an_edited_algorithm_are_repeated(write, lab):
     def run(*flags):
         status, out, err = lab.run(*flags, algorithms=ALGORITHMS, where="simulate")

@@ -25,6 +25,7 @@ def train(lab, output, *flags, **changes):
     assert status == 0, complaint
 
 
+@pytest.mark.release
 def test_two_consecutive_runs_equal_one_long_run(lab):
     train(lab, "whole", steps=12)
     train(lab, "first", steps=5)
@@ -43,6 +44,7 @@ def test_two_consecutive_runs_equal_one_long_run(lab):
     assert status == 2 and "cannot be combined" in complaint
 
 
+@pytest.mark.release
 def test_the_new_run_starts_from_the_mean_over_the_old_workers(lab):
     decays = ADAM | {"learning_rate": "cosine(0.05)"}
     train(lab, "first", algorithms=[LOCAL], steps=6, optimizer=decays)
@@ -90,6 +92,7 @@ def on_coins(lab, monkeypatch):
     return train
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("field", ["start_from", "resume_from"])
 def test_descendants_with_other_seeds_keep_the_test_set(on_coins, field):
     def samples(run):
@@ -105,6 +108,7 @@ def test_descendants_with_other_seeds_keep_the_test_set(on_coins, field):
     assert samples(grandchild) == samples(first)
 
 
+@pytest.mark.release
 def test_an_altered_seed_of_the_ancestor_does_not_change_the_test_set(on_coins):
     first = on_coins("first", seed=1)
     config = first.folder / "config.yaml"
@@ -116,6 +120,7 @@ def test_an_altered_seed_of_the_ancestor_does_not_change_the_test_set(on_coins):
     assert child.metrics[0]["eval/loss"] == pytest.approx(first.summary["eval/loss"])
 
 
+@pytest.mark.release
 def test_other_data_than_the_ancestors_are_refused_before_any_folder(on_coins):
     start = {"start_from": str(on_coins("first").folder)}
     np.savetxt("other.csv", coins(50, seed=1), "%g", ",")
@@ -127,6 +132,7 @@ def test_other_data_than_the_ancestors_are_refused_before_any_folder(on_coins):
     assert not [*Path("runs").glob("child*/*/")]
 
 
+@pytest.mark.release
 def test_a_test_set_of_its_own_lets_the_training_data_grow(on_coins):
     def task(rows):
         plain = tasks.load("coins.csv")

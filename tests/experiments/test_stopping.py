@@ -107,6 +107,7 @@ def test_a_requeued_job_overwrites_once(lab, strike, monkeypatch, words):
     assert len([*lab.root.glob("*/replaced/*-s0-*")]) == 2
 
 
+@pytest.mark.release
 def test_a_signal_ends_a_script_at_its_next_training(lab, strike, monkeypatch):
     monkeypatch.setattr(stopping, "in_force", None)  # also after this test
     config = lab.config(output=str(lab.root / "runs"), **RARE)
@@ -212,7 +213,7 @@ def command(lab, words: str, strike: str = "", status: int = 0, **fields) -> str
     return done.stdout
 
 
-@pytest.mark.release_except("elastic")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "launch", [f"launch -n 2 {PATIENT}", ELASTIC], ids=["fixed", "elastic"]
 )
@@ -285,6 +286,7 @@ print(step)
 """
 
 
+@pytest.mark.release
 def test_a_programs_handler_and_the_check_for_preemption_both_work():
     first, second = run_two(["-c", OWN_HANDLER], devices=1)
     assert second.split() == ["handled", first.strip()]

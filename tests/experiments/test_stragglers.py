@@ -184,9 +184,7 @@ SERVED = {
 }
 
 
-@pytest.mark.release_except(
-    "ssp", "ringmaster", "fedbuff", "fedasync", "second_gradient"
-)
+@pytest.mark.release
 @pytest.mark.parametrize("name", SERVED)
 def test_a_server_equals_the_event_loop(train, monkeypatch, name):
     algorithm, fields, job, server = SERVED[name]
@@ -231,7 +229,7 @@ def on_1mbit(size):
     return network.load("1mbit", 2).seconds(size)[0, 1]
 
 
-@pytest.mark.release_except("bagua")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["bagua", "gossip"])
 def test_workers_that_never_wait_equal_the_event_loop(train, name):
     ring = sum(np.roll(np.eye(8), shift, 0) for shift in (-1, 0, 1)) / 3
@@ -287,7 +285,7 @@ def test_a_clock_keeps_the_cohorts_and_counts_local_epochs():
     assert ten.seconds[1:] == pytest.approx(10 * slowest)
 
 
-@pytest.mark.release_except("epochs")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["steps", "epochs", "never"])
 def test_a_restart_with_jobs_in_flight_is_bit_exact(train, lab, monkeypatch, name):
     algorithm, fields = {
@@ -329,7 +327,7 @@ def test_seeds_and_rates_share_a_compiled_step(train, monkeypatch, rate):
         assert ours == pytest.approx(due, rel=1e-4, abs=1e-9)
 
 
-@pytest.mark.release_except("server")
+@pytest.mark.release
 @pytest.mark.parametrize("algorithm", [entry(SGD, 2), BAGUA], ids=["server", "never"])
 def test_an_edited_slowdown_trains_again_and_the_model_passes_on(
     train, monkeypatch, algorithm
@@ -343,6 +341,7 @@ def test_an_edited_slowdown_trains_again_and_the_model_passes_on(
     assert later.metrics[0]["eval/loss"] == pytest.approx(slower.summary["eval/loss"])
 
 
+@pytest.mark.release
 def test_reports_show_simulated_time_and_average_seeds_at_equal_times(train, lab):
     runs = train(entry(SGD, 2, 3), sweep={"seed": "0..1"}, link="1gbit", **RANDOM)
     folder = str(runs[0].folder.parent)
@@ -443,6 +442,7 @@ REFUSED = [
 ]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("algorithm", "fields", "reason"), REFUSED)
 def test_a_refusal_comes_before_training(train, lab, algorithm, fields, reason):
     with pytest.raises(ConfigError, match=reason):

@@ -95,6 +95,7 @@ def test_swept_arguments_of_excluded_algorithms_are_ignored(lab):
     assert status == 2 and "qadam" in err
 
 
+@pytest.mark.release
 def test_labels_may_contain_dots(lab):
     written = "diloco(local_steps=2, outer_momentum=0.5),gradient_allreduce"
     field = "algorithms.diloco-2-0.5.outer_learning_rate"
@@ -115,6 +116,7 @@ def test_a_sweep_finishes_even_if_all_swept_values_diverge(lab):
     assert (status, err) == (0, "") and "qadam " in out and "diverged" in out
 
 
+@pytest.mark.release
 def test_a_sweep_can_be_submitted_as_a_job_array(lab, monkeypatch):
     seen = lab.root / "seen"
     program = lab.root / "sbatch"

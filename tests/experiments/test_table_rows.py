@@ -152,6 +152,7 @@ def test_a_cell_may_have_several_lines(write):
     assert title(", label=ill, ignore=[note]").endswith("60 rows; site names 3 clients")
 
 
+@pytest.mark.release
 def test_rows_that_fit_no_equal_part_are_counted(lab, write):
     _, out, _ = lab.run(
         task=write(rows_of()), workers=5, where="simulate", batch_size=2, steps=1
@@ -159,6 +160,7 @@ def test_rows_that_fit_no_equal_part_are_counted(lab, write):
     assert "5 equal parts leave out 3 of 48 training rows" in out
 
 
+@pytest.mark.release
 def test_a_stored_run_that_lost_rows_is_asked_about_for_that_reason(
     lab, write, monkeypatch
 ):

@@ -17,6 +17,7 @@ def logistic():
     return task, task.data(0, 8)
 
 
+@pytest.mark.release
 def test_the_logistic_optimum_is_exact_and_workers_differ(logistic):
     task, data = logistic
     optimum = data.test["optimum"]
@@ -67,6 +68,7 @@ def test_adult_explains_how_to_download_its_data(tmp_path, monkeypatch):
     assert tasks.adult().init(jax.random.key(0)).shape == (104,)
 
 
+@pytest.mark.release
 def test_sign_steps_fail_on_the_sign_counterexamples():
     task = tasks.sign_counterexamples()
     data = task.data(0, 3)

@@ -72,6 +72,7 @@ def test_label_sharding_gives_each_worker_a_range_of_books(kjv):
     assert all(len(set(data.labels[own].tolist())) > 60 for own in everyone)
 
 
+@pytest.mark.release
 def test_a_later_character_changes_no_earlier_logits():
     network = text.transformer(7, window=12, width=8, heads=2, layers=2)
     tokens = jnp.arange(12)[None] % 7
@@ -83,6 +84,7 @@ def test_a_later_character_changes_no_earlier_logits():
     assert (jnp.abs(changed[0, 5:] - logits[0, 5:]).max(axis=1) > 1e-4).all()
 
 
+@pytest.mark.release
 def test_loss_is_in_nats_and_starts_near_random_guessing(kjv):
     task, data, _ = kjv
     params = jax.jit(task.init)(jax.random.key(0))

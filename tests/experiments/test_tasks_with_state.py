@@ -88,6 +88,7 @@ def has_started_again():
     return Path("runs/e/replaced").exists()
 
 
+@pytest.mark.release
 def test_each_run_of_a_sweep_gets_a_new_loader(start):
     start()
     a, b = results("study:loaded", algorithms=EQUAL_METHODS, sweep={"seed": [0]})
@@ -100,6 +101,7 @@ def test_a_loader_without_a_dtype_is_not_read_whole(start):
     assert loader.reads == 1
 
 
+@pytest.mark.release
 def test_a_command_keeps_its_task_if_its_file_is_replaced(start):
     start()
     np.save("x.npy", np.full(16, 2.0))
@@ -136,6 +138,7 @@ def test_a_task_outlives_an_earlier_one_with_the_same_bound_method(start):
     assert a == b
 
 
+@pytest.mark.release
 def test_a_second_sweep_draws_the_same_initial_weights(start):
     start()
     first = results("study:seeded", sweep={"seed": [0, 1]})
@@ -150,6 +153,7 @@ def test_the_next_job_keeps_the_run_of_a_script_with_a_loader(start, monkeypatch
     assert not has_started_again()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("processor, factor", [("a", 1 + 2e-7), ("b", 1.001)])
 def test_another_processor_excuses_only_rounding(start, monkeypatch, processor, factor):
     def train(processor, factor):
@@ -165,6 +169,7 @@ def test_another_processor_excuses_only_rounding(start, monkeypatch, processor, 
     assert has_started_again()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("threads, factor", [("1", 1 + 2e-7), ("2", 1.001)])
 def test_another_thread_limit_excuses_only_rounding(
     start, monkeypatch, threads, factor
@@ -191,7 +196,7 @@ if "OMP_NUM_THREADS" not in os.environ:
 """
 
 
-@pytest.mark.release_except("edited")
+@pytest.mark.release
 @pytest.mark.parametrize("scale", [1, 1 + 2e-7], ids=["unchanged", "edited"])
 def test_a_sweep_in_processes_warns_of_an_edit_that_looks_like_rounding(
     start, lab, monkeypatch, scale
@@ -211,12 +216,14 @@ def test_a_sweep_in_processes_warns_of_an_edit_that_looks_like_rounding(
     assert ("a run is kept although" in " ".join(out.split()) + err) == (scale != 1)
 
 
+@pytest.mark.release
 def test_the_frame_has_the_plan_of_the_config(start):
     method = "compressed_mean(compressor=qsgd(7))"
     runs = experiments.run(SMALL, task=start().plain, algorithms=[method])
     assert experiments.frame(runs)["algorithm.plan"].isna().all()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("where", ["data", "constant"])
 def test_float64_excuses_its_last_bits_and_no_small_edit(start, monkeypatch, where):
     def train(processor, factor):

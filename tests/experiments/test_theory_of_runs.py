@@ -164,7 +164,7 @@ def test_the_theory_of_the_mean_model_is_not_that_of_own_models(train):
         run.theory()
 
 
-@pytest.mark.release_except("scaffold")
+@pytest.mark.release
 @pytest.mark.parametrize("name", OPTIONS)
 def test_without_noise_the_theory_is_the_run(name, train):
     assert_exact(*train({"name": name, **OPTIONS[name]}))
@@ -189,7 +189,7 @@ def test_random_steps_get_an_estimate_with_its_error(name, train):
     assert 0 < last["eval/gap_error"] == last["eval/loss_error"] < last["eval/gap"] / 5
 
 
-@pytest.mark.release_except("4")
+@pytest.mark.release
 @pytest.mark.parametrize("workers", [4, 1])
 def test_minibatch_sgd_follows_the_moments_of_numpy(workers, train):
     entry = {"name": "gradient_allreduce", "workers": workers}
@@ -265,6 +265,7 @@ def test_the_theory_reads_the_settings_of_the_run(name, train):
         assert _theory.of(runs)[-1][key] == pytest.approx(mean, 1e-9)
 
 
+@pytest.mark.release
 def test_a_baseline_has_the_theory_and_the_constants_of_the_pooled_rows(train):
     entry = {"name": "local_sgd", **LOCAL, "workers": 1}
     (run,) = train(entry, optimizer={"learning_rate": "0.5/L_max"})
@@ -307,7 +308,7 @@ REFUSED = {
 }
 
 
-@pytest.mark.release_except("clip_before. Run it without")
+@pytest.mark.release
 @pytest.mark.parametrize("reason", REFUSED)
 def test_a_refusal_has_its_reason(reason, train):
     (run,) = train(**REFUSED[reason])
@@ -325,6 +326,7 @@ def without_labels():
     return task._replace(loss=lambda x, batch: task.loss(x, [batch[0], 0 * batch[1]]))
 
 
+@pytest.mark.release
 def test_a_problem_with_a_replaced_loss_is_another_task(train):
     fields = {"workers": 4, "sharding": "natural", "batch_size": "full"}
     (run,) = train(task=without_labels, **fields)
@@ -332,7 +334,7 @@ def test_a_problem_with_a_replaced_loss_is_another_task(train):
         run.theory()
 
 
-@pytest.mark.release_except("one folder")
+@pytest.mark.release
 @pytest.mark.parametrize("names", ["aa", "ab"], ids=["one folder", "two folders"])
 def test_a_loop_over_problems_gives_no_run_the_data_of_another(names, train):
     first, last = (
@@ -350,6 +352,7 @@ def test_a_loop_over_problems_gives_no_run_the_data_of_another(names, train):
     assert_exact(last)
 
 
+@pytest.mark.release
 def test_one_figure_has_the_theory_of_each_calls_own_method(train):
     def scaled(scale):
         return {"name": lambda rate: optax.sgd(scale * rate)}
@@ -362,6 +365,7 @@ def test_one_figure_has_the_theory_of_each_calls_own_method(train):
     assert ends == pytest.approx(sorted(run.summary["eval/gap"] for run in runs))
 
 
+@pytest.mark.release
 def test_the_precision_of_the_caller_does_not_matter(train):
     (run,) = train(compute="float32")
     due = run.theory()
@@ -382,6 +386,7 @@ def texts_of(figure):
     return [x.get_text() for x in figure.findobj(lambda x: hasattr(x, "get_text"))]
 
 
+@pytest.mark.release
 def test_compare_draws_each_line_or_says_why_not(train, capsys):
     runs = train(
         "decentralized",
@@ -477,6 +482,7 @@ def test_only_a_line_far_above_its_seeds_has_rare_events(line, runs, least, step
     assert (rare and rare.step) == step
 
 
+@pytest.mark.release
 def test_a_far_line_is_explained_and_leaves_the_runs_readable(train, capsys):
     rng = np.random.default_rng(0)
     a = rng.normal(size=(2, 50, 2))
@@ -503,6 +509,7 @@ def test_a_far_line_is_explained_and_leaves_the_runs_readable(train, capsys):
     assert step == pytest.approx(np.argmax(path.gap > height), abs=1)
 
 
+@pytest.mark.release
 def test_a_consensus_of_rounding_errors_has_no_rare_events(train, capsys):
     problem = theory.from_loss(loss, {"w": np.zeros(4)}, (A, Y), batch_size=1)
     runs = train("local_sgd(local_steps=3)", task=problem, eval_every=3, steps=30)

@@ -158,6 +158,7 @@ def test_ten_billion_tokens_cost_no_memory_and_no_reading(tmp_path, monkeypatch)
     assert data.train["text"][np.array([3 * 1_250_000_000 - 1])].tolist() == [[3, 3]]
 
 
+@pytest.mark.release
 def test_an_edit_of_large_files_is_noticed_without_reading_them(lab, monkeypatch):
     monkeypatch.setattr(files, "_MAX_UNSKIMMED_BYTES", 0)
     monkeypatch.setattr(files, "_hash_file", lambda path, *_: pytest.fail(path))
@@ -206,6 +207,7 @@ def test_a_stopped_run_reads_the_same_windows(lab, monkeypatch):
     assert lab.lines() == lab.lines(output="whole")
 
 
+@pytest.mark.release
 def test_runs_with_different_batches_train_on_equal_tokens(lab):
     np.save(lab.root / "a.npy", TOKENS)
     name = "gradient_allreduce"
@@ -229,6 +231,7 @@ def test_tokens_are_refused_for_a_task_without_any(lab):
     assert status == 2 and "tokens: is the length of the run, and so is steps" in said
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("tokens", "words"),
     [

@@ -39,6 +39,7 @@ def mine(run):
 """
 
 
+@pytest.mark.release
 def test_a_tracker_gets_every_record_again_after_an_interruption(lab, monkeypatch):
     (lab.root / "my_trackers.py").write_text(TRACKER)
     monkeypatch.chdir(lab.root)
@@ -69,6 +70,7 @@ def test_an_unavailable_tracker_is_refused(lab, name, words, monkeypatch):
     assert all(word in err for word in words)
 
 
+@pytest.mark.release
 def test_tensorboard_events_match_the_metrics(lab):
     folder = "tensorboard.backend.event_processing"
     event_accumulator = pytest.importorskip(f"{folder}.event_accumulator")
@@ -143,7 +145,7 @@ def test_the_same_command_sends_the_records_of_a_finished_run_once(lab, tracked)
     assert run()[0] == run()[0] == 0 and server.records == lab.lines()
 
 
-@pytest.mark.release_except("directly")
+@pytest.mark.release
 def test_a_tracker_learns_that_its_run_has_failed(tracked):
     server, run = tracked
     assert run(optimizer={"learning_rate": 1e30})[0] == 1
@@ -249,6 +251,7 @@ def guarded(lab, monkeypatch):
     sys.modules.pop("my_guard", None)
 
 
+@pytest.mark.release
 def test_a_users_error_ends_the_run_after_saving(lab, guarded):
     fields = guarded("raise Hopeless('too slow')")
     for _ in range(2):  # the second time, the earlier records cause it
@@ -262,6 +265,7 @@ def test_a_users_error_ends_the_run_after_saving(lab, guarded):
     assert lab.metrics() == lab.metrics(output="whole")
 
 
+@pytest.mark.release
 def test_a_users_error_stops_all_processes_after_saving(lab, guarded):
     path = lab.config(**guarded("raise Hopeless") | {"workers": 2})
     words = "launch", "-n", "2", "--stuck-after", "600", "--", "run", path

@@ -56,6 +56,7 @@ def test_messages_grow_with_the_parameters():
     assert totals.per_step(larger, "bytes") == pytest.approx(1000 * 8 * 3 * 100)
 
 
+@pytest.mark.release
 def test_run_and_compare_show_bytes_between_nodes(lab):
     flags = "--network", "10gbit", "--compute", "0.5", "--no-figures"
     status, out, _ = lab.run(*flags, per_node=2, algorithms=["gradient_allreduce"])
@@ -82,6 +83,7 @@ def row(name, seconds):
     return tuning.Row(search.Candidate(run_of(name), None, {}, priced))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("seconds", "chosen", "kept"),
     [
@@ -99,6 +101,7 @@ def test_tune_keeps_the_all_reduce_for_a_small_gain(seconds, chosen, kept):
     assert ("Keep the bfloat16 all-reduce" in tuning.verdict(first, gains)) == kept
 
 
+@pytest.mark.release
 def test_tune_says_how_long_it_takes_and_what_it_gains(lab):
     path = lab.config(output=str(lab.root / "runs"), algorithms=["gradient_allreduce"])
     flags = "--compute", "0", "--network", "wan", "--target", "0.9", "--seeds", "1"

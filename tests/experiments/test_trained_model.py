@@ -55,7 +55,7 @@ class Normed(nn.Module):
         return nn.Dense(1)(x)
 
 
-@pytest.mark.release_except("algorithms-optimizer-where", "participation0")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "fields",
     [
@@ -109,6 +109,7 @@ def line(start=0.0):
     )
 
 
+@pytest.mark.release
 def test_a_replaced_run_keeps_its_model_in_the_types_of_its_task(
     lab, in_another_process
 ):
@@ -131,6 +132,7 @@ def test_a_replaced_run_keeps_its_model_in_the_types_of_its_task(
         first.model()
 
 
+@pytest.mark.release
 def test_a_module_of_nnx_gets_the_arrays(lab):
     def make(key):
         rngs = nnx.Rngs(key)
@@ -143,6 +145,7 @@ def test_a_module_of_nnx_gets_the_arrays(lab):
         run.model(into=nnx.Linear(3, 1, rngs=nnx.Rngs(0)))
 
 
+@pytest.mark.release
 def test_a_module_of_equinox_gets_the_arrays(lab):
     eqx = pytest.importorskip("equinox")
 
@@ -155,6 +158,7 @@ def test_a_module_of_equinox_gets_the_arrays(lab):
     assert_scored(run, jax.vmap(lambda x: module(x, state)[0])(X))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("label", ["kind", at_release("price")])
 def test_the_file_of_a_table_predicts_from_its_cells(label, lab):
     pandas = pytest.importorskip("pandas")
@@ -186,6 +190,7 @@ def test_the_file_of_a_table_predicts_from_its_cells(label, lab):
     np.testing.assert_equal(run.model("table"), table)
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     "archive",

@@ -114,6 +114,7 @@ def test_schedules_reach_their_final_values():
     assert float(of_optax(3)) == 0.125
 
 
+@pytest.mark.release
 def test_optimizers_that_are_algorithms_take_schedules():
     run = resolved("[{name: qadam, learning_rate: cosine(0.1), warmup_steps: 2}]")
     assert run.algorithm.arguments["learning_rate"] == "cosine(0.1)"
@@ -138,7 +139,7 @@ def test_the_weight_decay_mask_excludes_vectors():
     np.testing.assert_allclose(updates["kernel"], -0.1 * 0.5)
 
 
-@pytest.mark.release_except("blocks")
+@pytest.mark.release
 @pytest.mark.parametrize("layers", [None, "blocks"])
 def test_muon_and_weight_decay_treat_the_tasks_stacked_layers_separately(layers):
     """Each stacked layer is trained separately; embeddings and gains use Adam."""
@@ -177,7 +178,7 @@ def test_a_task_whose_layers_key_matches_no_leaf_is_refused():
         TASK._replace(layers="blocks").stacks()
 
 
-@pytest.mark.release_except("2")
+@pytest.mark.release
 @pytest.mark.parametrize("accumulate", [1, 2, 4])
 def test_loss_and_gradient_are_means_over_the_samples_of_all_workers(accumulate):
     """Losses and gradients are means over all samples, if the task counts them.
@@ -303,6 +304,7 @@ def test_nodes_average_exactly_and_the_algorithm_runs_between_nodes(lab):
     assert status == 2 and "per_node: must divide the 4 workers" in err
 
 
+@pytest.mark.release
 def test_the_background_changes_neither_losses_nor_bytes(lab):
     streaming = {"name": "streaming_diloco", "local_steps": 4, "fragments": 2}
     options = {"algorithms": ["gradient_allreduce", streaming], "clip_before": 1.0}
@@ -325,6 +327,7 @@ def test_the_background_changes_neither_losses_nor_bytes(lab):
     assert status == 2 and "background: cannot be combined with on_nan" in err
 
 
+@pytest.mark.release
 def test_overlap_changes_neither_losses_nor_bytes(lab):
     algorithms = ["gradient_allreduce", {"name": "local_sgd", "local_steps": 3}]
     for output in ("one", "several"):

@@ -230,6 +230,7 @@ def test_networks_are_read_as_people_type_them():
             network_of(text, 4)
 
 
+@pytest.mark.release
 def test_more_samples_take_more_time_in_every_report(lab, compare):
     entries = [
         {"name": "gradient_allreduce", "label": "small"},
@@ -251,6 +252,7 @@ def test_more_samples_take_more_time_in_every_report(lab, compare):
     assert "this is an assumption" in seen.out and "ring and tree" in seen.out
 
 
+@pytest.mark.release
 def test_tune_charges_a_larger_batch(lab):
     path = lab.config(where="simulate", output=str(lab.root), workers=2)
     flags = "--network 100gbit --compute 1 --grid batch_size=32,8".split()
@@ -260,6 +262,7 @@ def test_tune_charges_a_larger_batch(lab):
     assert [x["step_seconds"] for x in rows] == pytest.approx([1, 4], 1e-3)
 
 
+@pytest.mark.release
 def test_the_frame_has_the_used_rate_and_the_costs_so_far(lab):
     local = {"name": "local_sgd", "local_steps": 4, "warmup_steps": 4}
     signum = {"name": "signum", "learning_rate": 0.01}

@@ -54,6 +54,7 @@ def test_the_search_is_within_5_percent_of_an_exhaustive_search():
     assert len(chosen) > 1  # the best setting depends on the network
 
 
+@pytest.mark.release
 def test_the_search_picks_small_buckets_if_exchanges_overlap():
     own, path = experiment(SENT), "algorithms.sent.bucket_bytes"
     task = Task("leaves", lambda key: [jnp.zeros(900_000)] * 4, None, None, None)
@@ -76,6 +77,7 @@ def test_the_search_picks_small_buckets_if_exchanges_overlap():
 LATE = "[{name: async_model_average, local_steps: 4, staleness: 2}]"
 
 
+@pytest.mark.release
 def test_a_delay_is_hidden_only_by_the_background():
     own = experiment(LATE, workers=4)
     task = Task("leaf", lambda key: [jnp.zeros(250_000)], None, None, None)
@@ -92,7 +94,7 @@ def test_a_delay_is_hidden_only_by_the_background():
     assert not found.config.background
 
 
-@pytest.mark.release_except("fields0-float32-simulate")
+@pytest.mark.release
 @pytest.mark.parametrize("where", ["simulate", "devices", "processes"])
 @pytest.mark.parametrize(
     ("fields", "dtype"),
@@ -119,7 +121,7 @@ def test_no_candidate_has_settings_that_devices_refuse(where, fields, dtype):
     assert len(tried) > 1 and not (beside and (fields or dtype != "float32"))
 
 
-@pytest.mark.release_except("fields2-flags2-background: true")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("fields", "flags", "has"),
     [
@@ -170,6 +172,7 @@ def test_placement_of_a_ring_is_searched_only_if_links_differ():
     assert ratio < 0.9
 
 
+@pytest.mark.release
 def test_placement_does_not_change_the_training_loss(lab):
     lab.run(output="order")
     status, _, err = lab.run(output="placed", placement="2,0,3,1")
@@ -282,12 +285,14 @@ def test_tune_chooses_only_what_fits(lab, gigabytes):
     assert lab.main("run", str(folder / "tuned.yaml"))[0] == 0
 
 
+@pytest.mark.release
 def test_the_measure_flag_uses_measured_step_times(lab):
     path = lab.config(output=str(lab.root / "runs"))
     status, out, _ = lab.main("tune", path, "--measure")
     assert status == 0 and "Times are measured" in out
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("flags", "message"),
     [

@@ -28,6 +28,7 @@ def masked_loss(scores, y):
     return each.mean(where=y >= 0)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("loss", [None, masked_loss])
 def test_padding_counts_in_no_metric(loss):
     task = from_model(nn.Embed(5, 5), TOKENS, PADDED, loss=loss)
@@ -41,6 +42,7 @@ def test_padding_counts_in_no_metric(loss):
     assert jax.jit(task.loss)({"embedding": table}, batch, KEY) == pytest.approx(right)
 
 
+@pytest.mark.release
 def test_workers_with_unequal_padding_take_the_step_of_the_whole_batch(tmp_path):
     task = from_model(nn.Embed(5, 5), TOKENS, PADDED, test=(TOKENS, PADDED))
     config = {"task": task, "algorithms": ["gradient_allreduce"], "output": tmp_path}
@@ -110,6 +112,7 @@ class Norms(nnx.Module):
         return self.second(x, use_running_average=self.called)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("frozen", "called", "updated"),
     [
@@ -134,6 +137,7 @@ def test_a_frozen_layer_of_equinox_stays_frozen():
     assert task.loss_and_state(params, task.data(0, 1).train, state, KEY)[0] == 0
 
 
+@pytest.mark.release
 def test_a_model_that_is_left_from_an_evaluation_is_refused():
     model = Norms(True, True)
     with pytest.raises(ValueError, match=r"first.use_running_average.*model.train\(\)"):

@@ -31,6 +31,7 @@ def rare():
 CONFIG = {"experiment": "e", "task": rare, "workers": 2, "steps": 4, "eval_every": 1}
 
 
+@pytest.mark.release
 def test_a_run_goes_on_and_its_table_says_undefined(lab, capsys):
     lab.draws = True
     late = {"name": "decentralized", "optimizer": "sgd(0.4)"}
@@ -44,6 +45,7 @@ def test_a_run_goes_on_and_its_table_says_undefined(lab, capsys):
     np.testing.assert_array_equal(column, [np.nan] * 3 + [0.5] * 2)
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:.* is undefined")
 @pytest.mark.parametrize("rate", [0.4, pytest.param(0.2, marks=pytest.mark.release)])
 def test_a_sweep_ranks_the_settings_that_end_with_a_value(rate, lab, capsys):
@@ -81,6 +83,7 @@ def test_a_rising_loss_alone_does_not_make_0_over_0_an_overflow(loss, others):
     assert evaluation.require_finite(measured)["eval/precision"] is None
 
 
+@pytest.mark.release
 def test_a_run_that_blew_up_has_diverged_under_any_name_of_its_metric(lab):
     task = rare()._replace(
         loss=lambda params, batch: (params[0] - batch.mean()) ** 2,

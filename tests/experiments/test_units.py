@@ -61,6 +61,7 @@ def in_percent():
     return task._replace(evaluate=evaluate)
 
 
+@pytest.mark.release
 def test_an_accuracy_in_percent_is_shown_as_it_is(lab, drawn):
     fields = {"task": f"{__name__}:in_percent", "where": "simulate", "steps": 150}
     fields |= {"checkpoint_every": 150, "eval_every": 150}
@@ -74,6 +75,7 @@ def test_an_accuracy_in_percent_is_shown_as_it_is(lab, drawn):
     assert right > 2 and numbers == pytest.approx([right] * 4, abs=0.05)
 
 
+@pytest.mark.release
 def test_the_final_gaps_of_a_sweep_are_logarithmic(lab, drawn):
     path = lab.config(output=str(lab.root), task="libsvm", where="simulate")
     assert lab.main("sweep", path, "--grid", "optimizer.learning_rate=0.1,0.01")[0] == 0

@@ -103,6 +103,7 @@ def test_a_value_with_a_comma_stays_one_argument(monkeypatch):
     assert run.task == 'table(path=t.csv, label="town, region")'
 
 
+@pytest.mark.release
 def test_each_value_has_its_run_and_its_bytes_in_every_command(lab, monkeypatch):
     path = lab.config(
         **TINY,
@@ -174,6 +175,7 @@ def value_of(lab, monkeypatch):
     sys.modules.pop("of_variables", None)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("argument", ["target", "shown"])  # in the data; on the host
 def test_another_value_for_an_own_function_trains_again(value_of, argument):
     assert value_of(f"{argument}=${{V}}", V="1")[0] == 1
@@ -182,6 +184,7 @@ def test_another_value_for_an_own_function_trains_again(value_of, argument):
     assert value == 2 and "${V} changed, so the run starts again" in out
 
 
+@pytest.mark.release
 def test_a_password_of_any_name_is_not_stored_and_may_be_renewed(value_of, lab):
     value_of("login=${WHO}", WHO="made-up-1")
     assert "finished before" in value_of("login=${WHO}", WHO="made-up-2")[1]
@@ -189,6 +192,7 @@ def test_a_password_of_any_name_is_not_stored_and_may_be_renewed(value_of, lab):
     assert not any(b"made-up" in path.read_bytes() for path in stored)
 
 
+@pytest.mark.release
 def test_a_variable_may_name_another_ancestor(lab, monkeypatch):
     folders = [
         experiments.run(BASE | TINY, steps=steps, output=lab.root)[0].folder
@@ -217,6 +221,7 @@ def table(lab, monkeypatch):
     return path
 
 
+@pytest.mark.release
 def test_a_large_file_with_another_time_is_asked_about_once(lab, table):
     fields = TINY | {"task": f"table(path={table}, ignore=[note])", "sharding": "iid"}
     assert lab.run(**fields)[0] == 0
@@ -232,6 +237,7 @@ def test_a_large_file_with_another_time_is_asked_about_once(lab, table):
     assert "finished before" in lab.run(**fields)[1]
 
 
+@pytest.mark.release
 def test_the_time_does_not_matter_if_all_data_are_compared(value_of, table):
     value_of("path=t.csv")
     os.utime(table, (1e9, 1e9))

@@ -65,6 +65,7 @@ def test_usual_names_have_their_direction():
     assert {direction.sign(f"eval/{x}") for x in lower.split()} == {-1}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("until", [(), ("--until", "0.5")])
 @pytest.mark.parametrize(
     ("metric", "better", "best"),
@@ -84,6 +85,7 @@ def test_the_direction_is_printed_and_can_be_set(
     assert f"{'higher' if best == 0.9 else 'lower'} is better" in out
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("until", [(), ("--until", "2.5")])
 @pytest.mark.parametrize(
     "field", ["sharding", "participation", "workers", "local_epochs"]
@@ -107,6 +109,7 @@ def test_each_condition_has_its_own_best_rate(made, compare, field, until):
     assert [table.grid.value(x, RATE) for x in table.chosen.values()] == [1, 2, 1, 2]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("arguments", "rounds"),
     [
@@ -125,6 +128,7 @@ def test_rounds_of_runs_that_recorded_none(made, compare, arguments, rounds):
     assert float(row["rounds to target"]) == rounds
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("lengths", "kept"),
     [
@@ -166,6 +170,7 @@ def test_the_mean_of_own_models_is_shown_and_compared(made, compare):
     assert [row["final loss_worker_mean"] for row in rows] == ["3", "2"]
 
 
+@pytest.mark.release
 def test_seeds_of_versions_with_other_summary_keys_mix(lab, compare):
     lab.run(where="simulate")
     (new,) = load(lab.root / "runs")
@@ -204,6 +209,7 @@ def test_a_closing_evaluation_does_not_replace_the_validation(tmp_path, also):
         assert read_curve(tmp_path).summary["eval/loss"] == right
 
 
+@pytest.mark.release
 def test_the_page_of_a_run_with_a_server_shows_its_links_and_one_model(lab):
     own = [{"name": "local_sgd", "local_steps": 2}]
     lab.run(where="simulate", participation=1, algorithms=own)
@@ -215,6 +221,7 @@ def test_the_page_of_a_run_with_a_server_shows_its_links_and_one_model(lab):
     assert not [name for name in row if "own models" in name or "consensus" in name]
 
 
+@pytest.mark.release
 def test_a_run_records_the_version_of_the_code(lab):
     lab.run(where="simulate", steps=1)
     facts = json.loads((lab.folder() / "environment.json").read_text())

@@ -20,6 +20,7 @@ class Pixels(nn.Module):
         return nn.Dense(2)(x.reshape(len(x), -1))
 
 
+@pytest.mark.release
 def test_an_exported_image_model_has_its_scaling(lab):
     x = np.random.default_rng(0).integers([50, 100, 200], size=(96, 4, 4, 3))
     x, y = x.astype(np.uint8), (Y > 4).astype(int)
@@ -42,6 +43,7 @@ def partly_free(learning_rate):
     return optax.partition({"w": free, "b": optax.sgd(learning_rate)}, [("w", "b")])
 
 
+@pytest.mark.release
 def test_a_list_of_layers_comes_without_its_task(lab, in_another_process):
     def loss(layers, batch):
         return jnp.mean((batch[0] @ layers[0][0] + layers[0][1] - batch[1]) ** 2)

@@ -20,7 +20,7 @@ def narrow(tree):
     )
 
 
-@pytest.mark.release_except("None")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "loss", [None, optax.softmax_cross_entropy_with_integer_labels]
 )
@@ -34,6 +34,7 @@ def test_well_fitted_samples_keep_their_small_loss(loss):
     assert float(task.evaluate(params, batch)["loss"]) == right
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", NAMES)
 def test_the_loss_of_every_task_is_float32(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

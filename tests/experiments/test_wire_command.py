@@ -27,6 +27,7 @@ def wire(lab, *flags, **changes):
     return status, out, err, json.loads(written.read_text()) if status == 0 else {}
 
 
+@pytest.mark.release
 def test_the_table_and_the_json_show_the_expected_traffic(lab):
     algorithms = ["gradient_allreduce", WARM, EVERY]
     status, out, err, found = wire(lab, "--nodes", "2", algorithms=algorithms)
@@ -69,6 +70,7 @@ def test_verbose_lists_each_collective_of_a_hierarchical_exchange(lab):
     assert "per worker: 192 bytes sent in 3 messages, 64 between nodes" in out
 
 
+@pytest.mark.release
 def test_differences_between_intended_and_compiled_traffic_are_reported(lab):
     """The command reports that XLA combined the all-reduces of small buckets."""
     small = {"name": "gradient_allreduce", "bucket_bytes": 64}
@@ -107,6 +109,7 @@ def test_documented_wire_commands_can_be_parsed():
         assert isinstance(cli.parse(line.split()), WireCommand)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "flags, words",
     [

@@ -51,6 +51,7 @@ def test_a_checkpoint_of_another_worker_or_run_is_refused(tmp_path):
         load_worker(tmp_path, 2, "a")
 
 
+@pytest.mark.release
 def test_every_kind_of_damage_raises_run_error(tmp_path):
     """Even a flipped bit in the zip directory raises RunError, not KeyError."""
     save_worker(tmp_path, 0, 10, state())

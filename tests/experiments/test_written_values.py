@@ -92,7 +92,7 @@ def test_a_flag_of_the_optimizer_before_an_algorithm_with_a_rate_is_not_idle(lab
     assert status == 0 and "no effect" not in err
 
 
-@pytest.mark.release_except("higher-0")
+@pytest.mark.release
 @pytest.mark.filterwarnings("default:sharding. defines the problem")
 @pytest.mark.parametrize(("better", "status"), [("lower", 1), ("higher", 0)])
 def test_tune_keeps_the_problem_and_obeys_the_direction(lab, better, status):

@@ -190,6 +190,7 @@ class Started(BaseException):
     """Holds the programs that a command was about to start."""
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("words", "variable"),
     [
@@ -217,6 +218,7 @@ def test_commands_give_each_process_a_gpu(host, monkeypatch, tmp_path, words, va
     assert on_cpus or words.startswith("launch")  # which does not import jax
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("found", "words", "message"),
     [

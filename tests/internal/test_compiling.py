@@ -37,6 +37,7 @@ def test_programs_with_one_text_keep_their_own_results(make):
         assert compiled(COLUMNS) == target
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("make", [from_a_constant, from_a_column])
 def test_a_run_on_devices_trains_with_its_own_arrays(make, tmp_path):
     config = {"experiment": "e", "where": "devices", "workers": 2, "steps": 1}

@@ -36,7 +36,7 @@ def test_batches_equal_numpy_and_are_decomposed_one_by_one(maps):
     assert ranks_of_lapack_operands(function, X) == {2}
 
 
-@pytest.mark.release_except("AxisType.Auto")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 def test_sharded_batches_equal_numpy(kind):
     mesh = jax.make_mesh((4,), ("i",), (kind,))
@@ -48,6 +48,7 @@ def test_sharded_batches_equal_numpy(kind):
             assert_factors(jax.vmap(qr)(x))
 
 
+@pytest.mark.release
 def test_the_gradient_is_that_of_jax():
     def gradient(decompose):
         return jax.grad(lambda x: jnp.sum(jax.vmap(decompose)(x)[0] ** 3))(X[0, :, :20])
@@ -59,7 +60,7 @@ def codec(axis_name):
     return algorithms.compressed_mean(compressors.powersgd(4), axis_name=axis_name)
 
 
-@pytest.mark.release_except("powersgd")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "make", [algorithms.powersgd, algorithms.dion, algorithms.orth_dion, codec]
 )

@@ -57,6 +57,7 @@ EDITS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", EDITS)
 def test_every_edit_shows(name):
     a, b, edited = (digest(lambda *x, k=k: EDITS[name](k, *x)) for k in (0, 0, 1))

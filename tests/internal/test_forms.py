@@ -98,6 +98,7 @@ def test_each_form_is_known_and_is_a_view(name):
         assert [*map(id, forms.called(eqn))] == [*map(id, forms.called(eqn))]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", [name for name in PROGRAMS if name != "shard_map"])
 def test_a_rebuilt_program_gives_the_same_numbers(name):
     def equation(eqn, inputs):

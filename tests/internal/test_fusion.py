@@ -25,7 +25,7 @@ def test_a_donated_array_is_written_over_without_a_copy():
     assert float(compiled(x, x[0])[0, 0, 0]) == 3
 
 
-@pytest.mark.release_except("codec2")
+@pytest.mark.release
 @pytest.mark.parametrize("codec", [sign(), topk(0.1), blockwise(4), qsgd(7)])
 def test_codecs_outside_of_jit_are_compiled_once(codec):
     x = jnp.linspace(-1, 1, 1000)

@@ -192,6 +192,7 @@ def each_index_reads_its_row(same):
     assert not reading.read(few, more, 2).outputs[0].problem
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("identity", IDENTITIES)
 @pytest.mark.parametrize(
     "check",

@@ -53,6 +53,7 @@ def test_no_socket_folder_counts_as_abandoned(no_locks, tmp_path, monkeypatch):
     assert other.exists()
 
 
+@pytest.mark.release
 def test_training_is_imported_without_the_modules_that_windows_lacks():
     program = (
         "import sys; sys.modules.update(fcntl=None, resource=None, pwd=None)\n"

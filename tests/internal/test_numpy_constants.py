@@ -13,6 +13,7 @@ from bagua_jax import theory
 from bagua_jax._internal.patches import numpy_constants
 
 
+@pytest.mark.release
 def test_theory_reads_an_array_exactly_and_leaves_it_usable():
     scales = np.array([0.3, 1.7])
     kept = jax.make_jaxpr(lambda x: scales * x)(1.0)
@@ -38,6 +39,7 @@ with float64.if_asked(types.SimpleNamespace(compute="float64")):
 """
 
 
+@pytest.mark.release
 def test_the_first_float64_run_of_a_process_reads_an_array_exactly():
     assert float(subprocess.check_output([sys.executable, "-c", FIRST_SWITCH])) == 0.3
 

@@ -48,6 +48,7 @@ def moved(monkeypatch):
     return names
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "line", [f"run {TINY} --no-figures", f"sweep {TINY} --grid seed=0"]
 )

@@ -84,6 +84,7 @@ def test_study_follows_the_notebook_conventions(name: str):
         assert len(cell.source.splitlines()) <= 18, cell.source
 
 
+@pytest.mark.release
 def test_study_opens_as_a_notebook(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     for kind in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR", "JUPYTER_CONFIG_DIR"):
         monkeypatch.setenv(kind, str(tmp_path / kind))
@@ -139,6 +140,7 @@ def write_scripts(folder: Path, monkeypatch: pytest.MonkeyPatch, **code: str) ->
     monkeypatch.setenv("IPYTHONDIR", str(folder / "ipython"))
 
 
+@pytest.mark.release
 def test_the_command_writes_a_notebook_its_figure_and_its_page(tmp_path, monkeypatch):
     write_scripts(tmp_path, monkeypatch, half_a_ring=DRAWS)
     assert execute_notebooks.main(["--docs", str(tmp_path), "half_a_ring"]) == 0
@@ -155,6 +157,7 @@ def test_the_command_writes_a_notebook_its_figure_and_its_page(tmp_path, monkeyp
     assert "image/png" in figure.data and table.data["text/markdown"] in finding
 
 
+@pytest.mark.release
 def test_the_command_continues_after_a_failure_and_keeps_old_pages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):

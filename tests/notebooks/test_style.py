@@ -3,6 +3,7 @@
 import os
 
 import nbformat
+import pytest
 from nbclient import NotebookClient
 
 CELLS = {  # with the number of pictures that stay below each
@@ -15,6 +16,7 @@ CELLS = {  # with the number of pictures that stay below each
 }
 
 
+@pytest.mark.release
 def test_every_figure_is_displayed_once(tmp_path):
     cells = [*map(nbformat.v4.new_code_cell, CELLS)]
     notebook = nbformat.v4.new_notebook(cells=cells)

@@ -169,6 +169,7 @@ def locations(python: Path, cwd: Path) -> list[Path]:
 # --- the wheel ---
 
 
+@pytest.mark.release
 def test_wheel_contains_every_module_and_config_once(wheel: Path, expected: set[str]):
     names = wheel_names(wheel)
     assert sorted(names) == sorted(expected)
@@ -191,6 +192,7 @@ def test_wheel_metadata_has_the_version_license_and_cuda_extras(
         assert re.search(line, text, re.M)
 
 
+@pytest.mark.release
 def test_wheel_works_in_a_clean_environment(wheel: Path, tmp_path: Path):
     """The package works from any folder: imported, with ``-m``, and as a command."""
     python = make_environment(tmp_path / "env")
@@ -316,6 +318,7 @@ def test_no_text_asks_pip_for_our_name():
     assert [x for x in files if command.search(x.read_text("utf-8"))] == []
 
 
+@pytest.mark.release
 def test_every_package_that_a_module_needs_is_declared():
     """Every package that a module imports at top level is a declared dependency.
 
@@ -334,6 +337,7 @@ def test_every_package_that_a_module_needs_is_declared():
 # --- the sdist ---
 
 
+@pytest.mark.release
 def test_sdist_contains_each_package_file_once_and_no_links(
     sdist: Path, expected: set[str]
 ):

@@ -140,6 +140,7 @@ def test_the_job_continues_after_a_preemption(tmp_path):
     assert not any(tmp_path.rglob(".shared-*"))
 
 
+@pytest.mark.release
 def test_pods_with_separate_folders_are_refused_before_they_train(tmp_path):
     for name in "ab":
         (tmp_path / name / "runs/digits").mkdir(parents=True)
@@ -204,6 +205,7 @@ def test_the_ray_recipe_continues_from_its_checkpoint(tmp_path):
     np.testing.assert_allclose(whole["[0]"], np.eye(16)[0], atol=0.1)
 
 
+@pytest.mark.release
 def test_the_optuna_recipe_prunes_a_bad_trial(tmp_path, monkeypatch):
     optuna = pytest.importorskip("optuna")
     monkeypatch.chdir(tmp_path)

@@ -220,6 +220,7 @@ print(processes.find(), mean(jnp.array([[1.0], [3.0]])).tolist())
 """
 
 
+@pytest.mark.release
 def test_one_process_needs_no_private_name_of_jax():
     words = [sys.executable, "-c", WITHOUT_PRIVATE_NAMES]
     done = subprocess.run(words, capture_output=True, text=True, timeout=300)
@@ -543,6 +544,7 @@ sys.exit(cli.main([]))
 """
 
 
+@pytest.mark.release
 def test_a_run_exits_with_status_3_if_a_process_never_connects():
     """The roll call gives a clean exit; without it, jaxlib would abort the process."""
     variables = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}

@@ -258,6 +258,7 @@ def test_a_sparse_compressor_is_not_blamed_for_a_nan_or_for_slowness(devices):
     testing.check_algorithm(choco_sgd, "weight", options, workers=[2], skip=skip)
 
 
+@pytest.mark.release
 def test_the_error_of_a_compressor_may_move_a_leaf_without_gradients(devices):
     options, skip = (
         {"compressor": compressors.sign()},
@@ -314,7 +315,7 @@ def decoded(change):
     return but(TOP, decompress=lambda p, like: change(TOP.decompress(p, like)))
 
 
-@pytest.mark.release_except("errors_are_as_stated-faulty3")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "faulty"),
     [
@@ -334,6 +335,7 @@ def test_check_compressor_names_the_check_that_a_faulty_compressor_fails(name, f
         testing.check_compressor(faulty)
 
 
+@pytest.mark.release
 def test_a_compressor_with_its_own_random_generator_is_detected():
     rng = np.random.default_rng(0)
 

@@ -94,7 +94,7 @@ def least_squares(folder, n):
     return flags, rate, gradients, lambda x: np.mean((a @ (x - best)) ** 2) / 2
 
 
-@pytest.mark.release_except("devices-3")
+@pytest.mark.release
 @pytest.mark.parametrize(("where", "n"), [("simulate", 16), ("devices", 3)])
 def test_ef21_bc_has_the_curve_and_the_bits_of_numpy(folder, devices, where, n):
     flags, rate, gradients, gap = least_squares(folder, n)

@@ -137,8 +137,8 @@ METHODS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:Solution may be inaccurate")
-@pytest.mark.release_except("diana")
 @pytest.mark.parametrize("name", METHODS)
 def test_no_adversary_crosses_the_bound_and_one_comes_near(name):
     method, run, steps = METHODS[name]
@@ -170,7 +170,7 @@ RATES = {
 }
 
 
-@pytest.mark.release_except("0.1-ef21")
+@pytest.mark.release
 @pytest.mark.parametrize("name", RATES)
 @pytest.mark.parametrize("mu", [0.1, 1e-4])
 def test_a_bound_falls_nearly_at_the_rate_of_worst_case(name, mu):

@@ -185,7 +185,7 @@ EXACT = {  # the code, its recursion, and the bytes that a worker sends
 }
 
 
-@pytest.mark.release_except("push_sum")
+@pytest.mark.release
 @pytest.mark.parametrize("name", EXACT)
 def test_a_prediction_of_own_code_equals_its_recursion(name):
     make, recursion, sent = EXACT[name]
@@ -206,7 +206,7 @@ def test_a_prediction_of_own_code_equals_its_recursion(name):
     assert found.bytes_to_target[0] == approx(steps * sent)
 
 
-@pytest.mark.release_except("elastic")
+@pytest.mark.release
 @pytest.mark.parametrize("name", EXACT)
 def test_a_trajectory_of_own_code_equals_its_recursion(name):
     make, recursion, _ = EXACT[name]
@@ -365,6 +365,7 @@ def test_64_workers_in_10_dimensions_have_a_prediction():
     assert theory.predict(make, problem, **GIVEN)[:5] == approx(due[:5], 1e-5)
 
 
+@pytest.mark.release
 def test_float64_stays_on_and_keywords_reach_the_function():
     def make(rate, beta):
         return optax.sgd(float(rate), beta)

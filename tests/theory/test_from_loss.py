@@ -200,6 +200,7 @@ def assert_simulated(make, problem, errors):
     assert (abs(value - errors[:31]) < 4.5 * error + 1e-4).all()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "batch_size"),
     [
@@ -254,6 +255,7 @@ def test_estimates_have_honest_errors(name, quick):
     assert_simulated(make, ridge_problem(), errors)
 
 
+@pytest.mark.release
 def test_controls_that_cancel_in_the_mean_still_change_the_noise(quick):
     data = FEATURES[[0] * N], 3 * LABELS  # all workers have one Hessian
     problem = theory.from_loss(ridge, START, data, 1)
@@ -324,6 +326,7 @@ def test_a_logistic_loss_is_simulated_as_it_was_and_has_no_trajectory():
         theory.predict("gradient_allreduce", problem, learning_rate=RATE, target=0.1)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("loss", "message"),
     [
@@ -364,6 +367,7 @@ def test_wrong_arguments_and_large_problems_are_refused():
         theory.predict(make_decay, wide, learning_rate=RATE)
 
 
+@pytest.mark.release
 def test_an_algorithm_function_keeps_its_code_if_another_takes_its_name(
     monkeypatch, quick
 ):
@@ -412,6 +416,7 @@ def test_the_iterations_agree_with_dense_algebra(matrix, size):
         )
 
 
+@pytest.mark.release
 def test_a_target_below_the_floor_of_a_large_state_is_never_reached(monkeypatch, quick):
     monkeypatch.setattr(target._Products, "can_double", False)
     errors = Moments(decay).errors(RATE / 2, 600)

@@ -121,6 +121,7 @@ def test_a_quadratic_measures_models_in_float64():
         problem.gap(x[:, :1])
 
 
+@pytest.mark.release
 def test_a_convex_loss_has_a_gap_without_an_optimum_or_constants():
     def loss(x, batch):  # only the sum of the two leaves matters
         return jax.nn.softplus(batch[1] * (batch[0] @ (x["a"] + x["b"]))).mean()
@@ -137,6 +138,7 @@ def test_a_convex_loss_has_a_gap_without_an_optimum_or_constants():
         _ = problem.smoothness
 
 
+@pytest.mark.release
 def test_a_gradient_that_is_not_of_the_loss_predicts_no_gap():
     def loss(x, batch):
         return squares(x, batch) + jax.lax.stop_gradient(squares(x, batch))
@@ -257,6 +259,7 @@ def test_in_a_scan_the_rate_0_reaches_a_target_by_mixing():
     assert (alone.floor, scan.floor[0]) == pytest.approx((0, np.inf))
 
 
+@pytest.mark.release
 def test_a_scanned_0_that_still_trains_has_its_own_numbers():
     problem = theory.quadratic(N, [1.0], zeta=1.0, sigma=1.0)
     found = theory.predict(lambda x: gossip(x + 0.1), problem, learning_rate=[0, 0.1])
@@ -285,6 +288,7 @@ def test_random_masks_need_few_runs_to_test_a_large_model(monkeypatch):
     assert 0 < sum(size > 4096 for size in sizes) < 10
 
 
+@pytest.mark.release
 def test_a_mean_gradient_keeps_the_differences_of_unequal_starts():
     given = {"learning_rate": 0.5, "start": [[1.0], [3.0]]}
     found = theory.predict("gradient_allreduce", theory.quadratic(2, [1.0]), **given)

@@ -114,6 +114,7 @@ def test_tracking_removes_the_cost_of_unequal_data():
     assert prove("gradient_tracking", topology="ring").zeta_factor < 1e-6
 
 
+@pytest.mark.release
 def test_the_search_does_not_stop_early():
     ring = prove("decentralized", topology="ring", workers=32, learning_rate=0.002)
     assert ring.bound < 0.11
@@ -238,6 +239,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_refusal_says_why(name):
     algorithm, given, words = REFUSED[name]
@@ -268,7 +270,7 @@ CAUSES = {
 }
 
 
-@pytest.mark.release_except("500 steps", "top-k", "no compressor", "QSGD", "plan")
+@pytest.mark.release
 @pytest.mark.parametrize("name", CAUSES)
 def test_both_proofs_name_the_true_cause(name):
     algorithm, given, words = CAUSES[name]
@@ -277,7 +279,7 @@ def test_both_proofs_name_the_true_cause(name):
             call(algorithm, **given)
 
 
-@pytest.mark.release_except("33")
+@pytest.mark.release
 @pytest.mark.parametrize("local_steps", [33, 100])
 def test_many_local_steps_get_a_bound_that_says_how_to_read_it(local_steps):
     problem = theory.quadratic(4, np.ones(9), zeta=1.0, sigma=1.0)

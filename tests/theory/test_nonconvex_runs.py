@@ -93,7 +93,7 @@ METHODS = {
 }
 
 
-@pytest.mark.release_except("local-0", "feedback-1")
+@pytest.mark.release
 @pytest.mark.parametrize("sigma", [0, 1])
 @pytest.mark.parametrize("case", METHODS)
 def test_runs_on_hard_losses_stay_below_the_bound_at_every_step(case, sigma):

@@ -88,7 +88,7 @@ def test_every_algorithm_is_in_one_of_the_three_lists():
     assert sorted(listed) == sorted(REGISTRY)
 
 
-@pytest.mark.release_except("acco")
+@pytest.mark.release
 @pytest.mark.parametrize("name", WITH_CLOSED_FORM)
 def test_a_closed_form_agrees_with_the_code(name, known_to_be_linear):
     options = WITH_CLOSED_FORM[name]
@@ -102,7 +102,7 @@ def test_a_closed_form_agrees_with_the_code(name, known_to_be_linear):
         assert abs(a - b) <= 4 * error + rounding * b + 1e-9, field
 
 
-@pytest.mark.release_except("scaffold")
+@pytest.mark.release
 @pytest.mark.parametrize("name", WITHOUT_CLOSED_FORM)
 def test_a_prediction_from_the_code_agrees_with_a_simulation(name, known_to_be_linear):
     options = WITHOUT_CLOSED_FORM[name]

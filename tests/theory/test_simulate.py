@@ -31,6 +31,7 @@ def path(method, **given):
     return theory.simulate(method, PLAIN, steps=2, start=1.0, **given)[..., 0, :, 0, 0]
 
 
+@pytest.mark.release
 def test_every_spelling_gives_the_same_steps(mine):
     for method, options in [
         (mine, {"scale": 2}),
@@ -108,6 +109,7 @@ def test_the_checks_read_the_placement(monkeypatch):
         testing.check_algorithm(optax.sgd)
 
 
+@pytest.mark.release
 def test_arrays_of_rates_and_schedules():
     x = path(
         "local_sgd", local_steps=2, learning_rate=[[0.1], [0.5]], momentum=[0, 0.5]
@@ -119,6 +121,7 @@ def test_arrays_of_rates_and_schedules():
     assert found.total == approx([1, 0.5**2, 0.375**2])
 
 
+@pytest.mark.release
 def test_the_older_function_has_the_same_draws():
     ours = partial(algorithms.diana, compressor=compressors.randk(0.5, mask="private"))
     problem = theory.quadratic(3, [1.0, 0.5], zeta=1.0, sigma=1.0)

@@ -70,7 +70,7 @@ LOSSES = {
 }
 
 
-@pytest.mark.release_except("huber")
+@pytest.mark.release
 @pytest.mark.parametrize("name", LOSSES)
 def test_vectors_equal_matrices_with_an_intercept_and_own_penalties(name, monkeypatch):
     def loss(p, batch):
@@ -105,6 +105,7 @@ def test_one_row_of_a_higher_rank_keeps_the_matrices(monkeypatch):
     assert isinstance(problem._rows.each, Dense)
 
 
+@pytest.mark.release
 def test_a_smooth_loss_that_couples_its_rows_is_refused():
     def loss(x, a):
         return jax.nn.logsumexp(a @ x) + x @ x
@@ -113,7 +114,7 @@ def test_a_smooth_loss_that_couples_its_rows_is_refused():
         theory.predict(SGD, theory.from_loss(loss, A[0, 0], A, 2), learning_rate=0.1)
 
 
-@pytest.mark.release_except("6-offsets", "12-scales", "6-little noise")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["scales", "offsets", "little noise"])
 @pytest.mark.parametrize("decades", range(2, 14))
 def test_an_unscaled_table_is_predicted_rightly_or_with_advice(decades, kind):

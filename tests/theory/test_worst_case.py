@@ -77,7 +77,7 @@ def test_gradient_descent_has_its_exact_rate_or_no_proof():
         assert words in str(found)
 
 
-@pytest.mark.release_except("0.75-10-1-1.0")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("delta", "k", "workers", "smoothness"),
     [(0.75, 10, 1, 1.0), (0.25, 10, 2, 1e-4), (0.25, 10_000, 2, 1e6)],
@@ -113,6 +113,7 @@ def test_local_sgd_rests_only_at_a_shared_optimum():
     assert_tight(found.rate, 0.9025)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("make", "due"),
     [
@@ -145,7 +146,7 @@ def from_server(g, t, compressor):
     return primitives.from_server(mean(g), compressor, axis_name=AXIS, key=key)
 
 
-@pytest.mark.release_except("twice with one key")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("change", "variance"),
     [
@@ -284,6 +285,7 @@ def test_opposite_deviations_do_not_share_an_error():
     assert prove(make, workers=3, **given).rate > 0.91
 
 
+@pytest.mark.release
 def test_the_matrix_of_reduced_workers_is_that_of_their_function():
     proof = prove(ef21p_diana, 0.2, 3, omega=1, delta=0.8, params=VECTOR).lyapunov
     rng = np.random.default_rng(0)
@@ -316,6 +318,7 @@ def test_each_compressor_gets_its_class():
     assert_tight(prove(make, omega=1, **given).rate, 0.25 + 0.25 * 1.5)
 
 
+@pytest.mark.release
 def test_proxskip_has_the_rate_of_its_worst_quadratic():
     p, mu = 0.1, 0.01
     radii = []
@@ -331,6 +334,7 @@ def test_proxskip_has_the_rate_of_its_worst_quadratic():
     assert "coins" in found.assumptions
 
 
+@pytest.mark.release
 def test_marina_has_the_rate_of_gradient_descent_at_the_step_of_its_theorem():
     found = prove("marina", 0.44, 100, 0.01, omega=9, probability=0.1, params=VECTOR)
     assert_tight(found.rate, (1 - 0.0044) ** 2)
@@ -359,7 +363,7 @@ def test_a_coin_has_its_probability(moves, probability):
     assert_tight(found.rate, 1 - probability * (1 - 0.9025))
 
 
-@pytest.mark.release_except("PRNGKey")
+@pytest.mark.release
 @pytest.mark.parametrize("new_key", [jax.random.key, jax.random.PRNGKey])
 def test_a_key_may_be_carried_but_a_coin_may_not(new_key):
     def make(rate, is_sticky):
@@ -487,6 +491,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", REFUSED)
 def test_what_the_argument_does_not_cover_is_refused(name):
     change, words = REFUSED[name]
@@ -494,6 +499,7 @@ def test_what_the_argument_does_not_cover_is_refused(name):
         prove(descent(change))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("change", "words"),
     [
@@ -708,7 +714,7 @@ METHODS = [  # name, options, its class of compressors, whether the optimum is s
 ]
 
 
-@pytest.mark.release_except("8")
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(2 * len(METHODS)))
 def test_a_proof_holds_on_drawn_quadratics_and_along_real_runs(seed):
     rng = np.random.default_rng(seed)

@@ -55,6 +55,7 @@ def assert_loads_as(path, adjacency):
     np.testing.assert_allclose(found, metropolis(adjacency), atol=1e-12)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("separator", ",;\t ")
 @pytest.mark.parametrize("kind", TABLES)
 def test_a_table_gives_its_graph(kind, separator, tmp_path):

@@ -512,6 +512,7 @@ def test_exact_averaging_takes_the_expected_number_of_steps_or_never_happens(row
         assert topology.steps_to(0) == (math.inf if found is None else found)
 
 
+@pytest.mark.release
 @every_row
 def test_steps_to_matches_brute_force_matrix_products(row):
     for topology in built(row)[::3]:

@@ -176,6 +176,7 @@ def test_a_draw_in_a_closed_primitive_is_named_with_a_cure_that_works():
     assert 'noise="all"' not in str(said[0].message)
 
 
+@pytest.mark.release
 def test_a_recomputation_that_would_draw_other_numbers_is_refused_with_a_cure():
     """The backward pass gets a constant key from a branch that varies by step."""
     form = lambda f, w, x, _: _cond(f, w, x, KEY)  # noqa: E731
@@ -184,6 +185,7 @@ def test_a_recomputation_that_would_draw_other_numbers_is_refused_with_a_cure():
     _check_local_steps(form, noise="all")
 
 
+@pytest.mark.release
 def test_every_distribution_gives_each_worker_its_own_numbers():
     def train_step(state, x, key):
         return state, jax.random.poisson(key, 9.0, (16,))

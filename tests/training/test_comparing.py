@@ -190,7 +190,7 @@ def verdict(tx, spoil=lambda g: g, cast="float32", returns="state"):
     return bagua_jax.compare(plain, new, (a, b), ROWS)
 
 
-@pytest.mark.release_except("adam-tf32")
+@pytest.mark.release
 @pytest.mark.parametrize("cast", CASTS)
 @pytest.mark.parametrize("tx", [optax.sgd(0.1), optax.adam(1e-3)], ids=["sgd", "adam"])
 def test_rounding_is_equal_and_a_wrong_gradient_is_not_in_any_precision(cast, tx):

@@ -291,15 +291,7 @@ WRONG = {
 }
 
 
-@pytest.mark.release_except(
-    "pmap, gradients, pmean stays",
-    "pmap, chain, psum",
-    "pmap, chain, stale, adam",
-    "pmap, none",
-    "data_parallel, gradients, whole batch, dropout",
-    "shard_map, bytegrad, JAX sums, mean in loss",
-    "local, -, whole batch",
-)
+@pytest.mark.release
 @pytest.mark.parametrize("case", WRONG)
 def test_a_wrong_edit_is_different_with_its_cause(case):
     verdict = report(case).splitlines()[0]
@@ -455,7 +447,7 @@ def test_shards_that_are_gathered_by_hand_are_named_as_the_cause():
     assert re.match("different: .* averages different shards", said), said
 
 
-@pytest.mark.release_except("new")
+@pytest.mark.release
 @pytest.mark.parametrize("moment", ["new", "wrapped", "training", "own state"])
 def test_a_local_step_and_its_state_go_on_as_if_nothing_had_happened(moment):
     def train(is_compared):

@@ -181,7 +181,7 @@ CASES = [
 ]
 
 
-@pytest.mark.release_except("summed-adamw-2")
+@pytest.mark.release
 @pytest.mark.parametrize(("kind", "optimizer", "n"), CASES)
 def test_no_dropped_or_changed_leaf_is_equal(kind, optimizer, n):
     edit = edit_of(kind, optimizer, n)
@@ -196,6 +196,7 @@ def test_no_dropped_or_changed_leaf_is_equal(kind, optimizer, n):
             assert re.match(expected, said), (name, label, said)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "leaf", "verdict"),
     [
@@ -239,7 +240,7 @@ def test_programs_that_start_with_other_keys_are_told_so():
     assert said == "different: the programs start with different values of ['key']."
 
 
-@pytest.mark.release_except("accumulate")
+@pytest.mark.release
 @pytest.mark.parametrize("wrapper", ["accumulate", "skip_not_finite"])
 def test_our_wrappers_may_replace_those_of_optax_and_their_counters(wrapper):
     tx = OPTIMIZERS["sgd"]
@@ -254,6 +255,7 @@ def test_our_wrappers_may_replace_those_of_optax_and_their_counters(wrapper):
     assert said.startswith("equal"), said
 
 
+@pytest.mark.release
 def test_counts_of_a_workers_own_rows_are_not_blamed():
     @jax.jit
     def plain(state, x):
@@ -276,6 +278,7 @@ def test_counts_of_a_workers_own_rows_are_not_blamed():
     )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("key", [jax.random.key, jax.random.PRNGKey])
 def test_each_worker_may_carry_its_own_key_for_its_own_noise(key):
     def make(take, own, tx):
@@ -342,7 +345,7 @@ SUMMED = {
 }
 
 
-@pytest.mark.release_except("lost decay", "clips one")
+@pytest.mark.release
 @pytest.mark.parametrize("case", SUMMED)
 def test_the_factor_of_a_summed_gradient_explains_only_its_own_effects(case):
     old, new, scale, verdict = SUMMED[case]
@@ -352,6 +355,7 @@ def test_the_factor_of_a_summed_gradient_explains_only_its_own_effects(case):
     assert ("the gradients are wrong" in said) == case.startswith("lost decay")
 
 
+@pytest.mark.release
 def test_the_factor_is_also_named_next_to_clipping_and_a_compressor():
     said = Edit("summed", clipped(4.0)).verdict(algorithm=bytegrad(axis_name="data"))
     assert re.match("different: .* by bytegrad.* 4 times the mean", said), said
@@ -381,7 +385,7 @@ APART = {
 }
 
 
-@pytest.mark.release_except("diloco")
+@pytest.mark.release
 @pytest.mark.parametrize("name", APART)
 def test_models_may_be_apart_on_purpose(name):
     plain = edit_of("local", "sgd").plain

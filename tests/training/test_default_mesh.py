@@ -66,6 +66,7 @@ def advance(step, state, batch, calls):
     return state
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", WAYS)
 def test_a_call_between_exchanges_transfers_nothing(way, monkeypatch):
     step, state, batch = trainer(way)
@@ -86,7 +87,7 @@ def test_a_call_between_exchanges_transfers_nothing(way, monkeypatch):
         step(state, batch)
 
 
-@pytest.mark.release_except("explicit-local")
+@pytest.mark.release
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("second", [EXPLICIT, AUTO], ids=["explicit", "mixed"])
 def test_results_and_bytes_are_those_of_automatic_axes(way, second):
@@ -123,6 +124,7 @@ def test_a_call_of_data_parallel_sends_what_its_lowered_step_does(second, monkey
     assert called.bytes_per_worker == lowered.bytes_per_worker > 0
 
 
+@pytest.mark.release
 def test_a_state_that_changes_after_many_calls_is_checked_again():
     step, state, batch = trainer("local")
     state = advance(step, state, batch, 3)
@@ -150,6 +152,7 @@ def test_debugging_flags_keep_the_users_mesh(way, flag):
     assert {x.sharding.mesh for x in jax.tree.leaves(results)} == {batch.sharding.mesh}
 
 
+@pytest.mark.release
 def test_debug_nans_names_the_users_line():
     step, state, batch = trainer("local")
     batch = batch * jnp.inf

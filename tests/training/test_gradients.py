@@ -201,7 +201,7 @@ def taken(case):
     return fn
 
 
-@pytest.mark.release_except("shard_map-2")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("place", "n"),
     [(place, n) for place in ("vmap", "shard_map") for n in (1, 2, 3, 8)]

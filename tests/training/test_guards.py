@@ -132,6 +132,7 @@ def test_an_infinity_in_the_state_does_not_skip_the_step(place):
     assert np.isinf(states.inner_state["best"]).all()
 
 
+@pytest.mark.release
 def test_a_nan_on_one_node_skips_the_step_on_all_nodes():
     names = ("node", "local")
     for workers in (Workers.simulate((2, 2)), Workers.devices((2, 2))):
@@ -195,6 +196,7 @@ def sent(tx, own_params=False):
     return wire.count(program.lower(jnp.ones((4, 5000))).compile())
 
 
+@pytest.mark.release
 def test_the_skip_decision_costs_one_small_message():
     for chain, own_params in ((bytegrad_adam(), False), (gossip(), True)):
         plain = sent(chain, own_params)
@@ -219,7 +221,7 @@ def test_skip_not_finite_after_an_all_reduce_sends_no_extra_bytes():
 # --- giving up ------------------------------------------------------------------------
 
 
-@pytest.mark.release_except("bytegrad_adam-False-devices")
+@pytest.mark.release
 @both_places
 @pytest.mark.parametrize("chain, own", [(bytegrad_adam, False), (gossip, True)])
 def test_skip_not_finite_returns_nan_after_too_many_consecutive_skips(
@@ -264,7 +266,7 @@ def test_max_consecutive_must_be_a_non_negative_integer(value):
 # --- in loops of other kinds ----------------------------------------------------------
 
 
-@pytest.mark.release_except("devices")
+@pytest.mark.release
 @both_places
 def test_skip_not_finite_around_accumulate_drops_only_the_nan_micro_batch(place):
     """Only the bad micro-batch is dropped; the remaining ones form the step."""
@@ -330,7 +332,7 @@ def test_a_nan_in_one_model_shard_skips_the_step():
         assert bool(state.last_finite) == (bad == 0) == np.asarray(updates).any()
 
 
-@pytest.mark.release_except("simulate")
+@pytest.mark.release
 @both_places
 def test_a_nan_batch_can_be_skipped_with_an_exchange_in_the_backward_pass(place):
     """The exchange keeps its old state if the guarded optimizer skips the step."""
@@ -453,6 +455,7 @@ def test_apply_if_finite_around_an_exchange_is_refused_under_vmap():
         step(jnp.ones((4, 3)))
 
 
+@pytest.mark.release
 def test_apply_if_finite_after_error_feedback_skips_only_the_bad_step():
     exchange = bytegrad(axis_name=AXIS, error_feedback="both")
     behind = optax.chain(exchange, optax.apply_if_finite(optax.sgd(0.1), 99))

@@ -64,7 +64,7 @@ def sent(model):
     return wire.count(step.compile()).bytes_per_worker
 
 
-@pytest.mark.quick
+@pytest.mark.release
 def test_the_exact_mean_trains_as_keras_does_with_loss_scaling_and_validation(keras):
     options = {"scaled": True, "dropout": 0.1, "steps_per_execution": 2}
     models = [make(keras, x, **options) for x in (None, EXACT)]

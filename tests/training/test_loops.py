@@ -119,7 +119,7 @@ def test_frozen_leaves_are_unchanged_and_replicated_if_the_exchange_comes_first(
     )
 
 
-@pytest.mark.release_except("simulate")
+@pytest.mark.release
 @both_places
 def test_optimizer_state_before_an_exchange_gets_a_worker_axis(place):
     tx = optax.chain(optax.ema(0.9, debias=False), with_error(), optax.sgd(0.01))

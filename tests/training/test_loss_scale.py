@@ -113,6 +113,7 @@ def test_scaling_preserves_gradients_that_would_underflow(place):
     np.testing.assert_allclose(moved[2.0**20][-1], x, rtol=2e-2)
 
 
+@pytest.mark.release
 def test_the_scale_doubles_after_growth_interval_good_steps():
     tx = dynamic_loss_scale(feedback(), AXIS, initial=1.0, growth_interval=3)
     targets = made_targets(12, d=5)
@@ -145,6 +146,7 @@ def test_the_scale_stays_in_the_normal_float32_range():
     assert (state.scale == 2.0**-126).all() and not updates.any()
 
 
+@pytest.mark.release
 def test_dynamic_loss_scale_gives_up_with_nan_like_skip_not_finite():
     tx = dynamic_loss_scale(feedback(), AXIS, max_consecutive=2)
     targets = made_targets(5, d=5)

@@ -123,13 +123,7 @@ def train(layout, edit, kind):
     return jax.device_get(last), sent.bytes_between(owners)
 
 
-@pytest.mark.release_except(
-    "three-bytegrad-explicit",
-    "nodes-codec-named",
-    "fsdp-spread-explicit",
-    "joined-local-named",
-    "joined-local-context",
-)
+@pytest.mark.release
 @pytest.mark.parametrize("kind", [*KINDS][1:])
 @pytest.mark.parametrize("edit", EDITS)
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -171,7 +165,7 @@ def two_updates(make):
     return step
 
 
-@pytest.mark.release_except("bytegrad")
+@pytest.mark.release
 @pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
 def test_every_algorithm_runs_beside_an_explicit_axis(row):
     step = two_updates(lambda _: row.make("data"))
@@ -281,6 +275,7 @@ def resharded(w, x):
     return jnp.mean(jnp.tanh(x @ w[0]) ** 2) + jnp.mean(w**2)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", ["codec", "sharded", "spread", "models"])
 @pytest.mark.parametrize("loss_fn", [convolved, resharded])
 def test_a_gradient_has_its_parameters_type_on_explicit_axes(loss_fn, way):

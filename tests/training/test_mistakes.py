@@ -72,7 +72,7 @@ def test_equal_noise_for_different_rows_warns(devices, loss_fn, is_faulty):
     assert all("value_and_grad(loss_fn, workers, exchange=" in text for text in found)
 
 
-@pytest.mark.release_except("True")
+@pytest.mark.release
 @pytest.mark.parametrize("is_own", [False, True])
 def test_identical_gradients_on_all_workers_warn(devices, is_own):
     """A step that draws its own batch warns if all workers use the same key."""
@@ -159,6 +159,7 @@ def test_a_division_by_a_workers_own_count_is_refused(devices, name):
         lower(OWN_MEANS[name])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("rows", [1, 2])
 @pytest.mark.parametrize("name", OTHER_LOSSES)
 def test_other_divisions_are_accepted(devices, name, rows):
@@ -210,6 +211,7 @@ NO_SUMS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", SUMS | NO_SUMS)
 def test_only_a_sum_over_rows_needs_out(devices, name):
     refusal = pytest.raises(ValueError, match="is a sum over a worker's rows")
@@ -224,6 +226,7 @@ EXTREMES = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("rows", [1, 3])
 @pytest.mark.parametrize("name", EXTREMES)
 def test_an_extreme_of_rows_is_not_averaged(devices, name, rows):
@@ -251,6 +254,7 @@ NO_SHARES = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", SHARES | NO_SHARES)
 def test_a_loss_that_is_divided_by_all_rows_is_refused(devices, name):
     loss = (SHARES | NO_SHARES)[name]

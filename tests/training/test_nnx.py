@@ -256,6 +256,7 @@ def test_worker_local_and_value_and_grad_refuse_nnx_modules():
         bagua_jax.nnx_value_and_grad(loss_fn, AXIS)(params)
 
 
+@pytest.mark.release
 def test_a_loss_that_replaces_the_module_key_is_refused():
     def loss(model, x):
         nnx.reseed(model, noise=7)
@@ -266,6 +267,7 @@ def test_a_loss_that_replaces_the_module_key_is_refused():
         jax.vmap(step, axis_name=AXIS)(jnp.ones((2, ROWS, WIDTH)))
 
 
+@pytest.mark.release
 def test_nnx_value_and_grad_accepts_rngs_and_other_modules_as_arguments(devices):
     """The rngs are call arguments, as usual in flax; a teacher gets no gradient."""
     rngs, teacher = nnx.Rngs(dropout=3), Net(rate=0, noise=0)

@@ -313,8 +313,7 @@ def error_of(case, way):
     return max(jax.tree.leaves(jax.tree.map(distance, found, right)))
 
 
-@pytest.mark.quick
-@pytest.mark.release_except("algorithm")
+@pytest.mark.release
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
 def test_a_model_that_the_partitioner_got_wrong_or_aborted_on(way):
     mesh = mesh_of(data=2, fsdp=2, model=2)
@@ -324,7 +323,7 @@ def test_a_model_that_the_partitioner_got_wrong_or_aborted_on(way):
     assert error_of(case, way) < 1e-3
 
 
-@pytest.mark.release_except("spread-19", "local_training-0", "sharded-0")
+@pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.__name__)
 def test_loss_and_gradients_are_those_of_one_device(way, seed):
@@ -345,7 +344,7 @@ def letters_to_sharding(mesh, letters):
     return NamedSharding(mesh, P(*spec))
 
 
-@pytest.mark.release_except("df,m *-codec", "df,m *-exact", "f,d *-Auto-spread")
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore::UserWarning")  # of bytes
 @pytest.mark.parametrize("way", ["codec", "exact", "algorithm", "spread"])
 @pytest.mark.parametrize(
@@ -393,7 +392,7 @@ def test_a_worker_with_four_automatic_axes_is_refused():
     assert callable(grad_on(AxisType.Explicit))
 
 
-@pytest.mark.release_except("spread-43")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "way, seed", [(spread, 43), (algorithm, 40), (chain, 48), (codec, 88)]
 )
@@ -401,7 +400,7 @@ def test_a_seed_that_raised_an_error(way, seed):
     assert error_of(case_of(seed, way), way) < 1e-3
 
 
-@pytest.mark.release_except("local_training-Explicit")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "kind", [AxisType.Auto, AxisType.Explicit], ids=lambda kind: kind.name
 )
@@ -412,7 +411,7 @@ def test_convolutions(way, kind):
     assert error_of(case, way) < 1e-3
 
 
-@pytest.mark.release_except("through_exchange-exact")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["exact", "lossless"])
 @pytest.mark.parametrize("through", [through_exchange, through_spread])
 def test_bfloat16_weights_of_workers_in_nodes(through, name):
@@ -432,7 +431,7 @@ def test_bfloat16_weights_of_workers_in_nodes(through, name):
     assert error_of(case, in_nodes) < 0.05
 
 
-@pytest.mark.release_except("shape0")
+@pytest.mark.release
 @pytest.mark.parametrize("shape", [(2, 4, 1), (2, 1, 2), None])
 def test_diloco_is_restored_on_another_mesh(shape, tmp_path):
     step, state, x = nested_names.start((2, 2, 2))
@@ -495,6 +494,7 @@ def test_scanned_gradients_keep_the_shardings_of_the_plain_step(name):
     assert loops and not any("6,64,256]" in line for line in loops)
 
 
+@pytest.mark.release
 def test_an_algorithm_may_scatter_in_a_worker_with_two_axes():
     """XLA aborted on the top-k of DeMo's sharded chunks."""
     mesh = mesh_of(data=2, fsdp=2, model=2)

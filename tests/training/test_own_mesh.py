@@ -110,7 +110,7 @@ def test_data_parallel_with_gradient_allreduce_matches_plain_jax(kind, sharded, 
         assert p[leaf].sharding.spec == specs[leaf]
 
 
-@pytest.mark.release_except("Explicit")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["Auto", "Explicit"])
 def test_an_eager_state_gets_its_missing_worker_axis(kind):
     mesh = grid(kind)
@@ -140,6 +140,7 @@ def test_a_gossip_keeps_a_model_for_each_worker():
     assert step.workers == found and found.num_workers == 4
 
 
+@pytest.mark.release
 def test_an_eager_state_trains_like_one_from_step_init():
     """The results are equal even for an optimizer that branches on the step count.
 

@@ -33,6 +33,7 @@ def stacks(grads):
     return jax.tree.map(lambda g: g.workers, grads)
 
 
+@pytest.mark.release
 def test_each_worker_has_the_gradient_of_its_rows_wherever_they_are():
     x, table = draw(5, 8, 8, 64), draw(6, 8, 64)  # as many positions as rows
     loss_fn = lambda p, x, table: mse(p, x + table)  # noqa: E731
@@ -92,7 +93,7 @@ ROWS, START = jnp.arange(8.0), jnp.ones(2)
 WHOLE = functools.partial(line, x=ROWS)
 
 
-@pytest.mark.release_except("lbfgs")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("tx", "extra"),
     [
@@ -138,6 +139,7 @@ def test_each_worker_takes_ordinary_gradients_and_refuses_clipping():
         each_worker(FOUR)(step)(value_and_grad(line, FOUR))
 
 
+@pytest.mark.release
 def test_each_worker_updates_nnx_objects_and_filters_choose_variables():
     nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
     loss_fn = lambda model, x: jnp.mean((model(x) - x) ** 2)  # noqa: E731
@@ -169,6 +171,7 @@ def test_state_and_models_stay_sharded_inside_a_worker():
         assert x.ndim == 0 or x.addressable_shards[0].data.size == 64 * 256 // 2
 
 
+@pytest.mark.release
 def test_annotations_of_stacked_state_name_the_workers():
     linen = pytest.importorskip("flax.linen")
     mesh = mesh_of(data=4)
@@ -198,6 +201,7 @@ def own_gradients(loss_fn, each, x):
     return jax.vmap(jax.grad(loss_fn))(each, x.reshape(4, -1, *x.shape[1:]))
 
 
+@pytest.mark.release
 def test_positions_and_frozen_weights_of_the_length_of_the_batch_are_no_rows():
     frozen = draw(5, 16, 64)
 

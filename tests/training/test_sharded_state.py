@@ -125,8 +125,7 @@ def moved(params):
     return optax.tree.sub(jax.device_get(params), PARAMS)
 
 
-@pytest.mark.quick
-@pytest.mark.release_except("powersgd-explicit")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", [AUTO, EXPLICIT], ids=["auto", "explicit"])
 @pytest.mark.parametrize("name", EXCHANGES | OPTIMIZERS)
 def test_three_axes_give_the_numbers_of_one_device_and_keep_the_shards(name, kind):
@@ -140,7 +139,7 @@ def test_three_axes_give_the_numbers_of_one_device_and_keep_the_shards(name, kin
         assert new.sharding.is_equivalent_to(old.sharding, old.ndim)
 
 
-@pytest.mark.release_except("powersgd")
+@pytest.mark.release
 @pytest.mark.parametrize("name", EXCHANGES | OPTIMIZERS)
 def test_one_axis_gives_the_numbers_of_the_form_with_num_shards(name):
     new, old = (Trainer(name, hosts=2, model=4) for _ in range(2))
@@ -149,7 +148,7 @@ def test_one_axis_gives_the_numbers_of_the_form_with_num_shards(name):
     assert distance(found, right) < 1e-5
 
 
-@pytest.mark.release_except("topk")
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["topk", "powersgd", "8 bits"])
 def test_a_step_sends_only_the_messages_of_its_shards_between_hosts(name):
     trainer = Trainer(name)
@@ -159,7 +158,7 @@ def test_a_step_sends_only_the_messages_of_its_shards_between_hosts(name):
     assert 0 < sent.bytes_between([0] * 4 + [1] * 4) < share * 4 * 0.29 * SIZE
 
 
-@pytest.mark.release_except("topk-nan", "float16-1000000000.0")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "bad"),
     [("topk", np.nan), ("8 bits", np.inf), ("powersgd", 3e38), ("float16", 1e9)],
@@ -186,7 +185,7 @@ def test_one_bad_element_of_one_shard_stops_all_devices(name, bad):
     jax.tree.map(np.testing.assert_array_equal, after, state)
 
 
-@pytest.mark.release_except("8 bits-auto")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", [AUTO, EXPLICIT], ids=["auto", "explicit"])
 @pytest.mark.parametrize("name", ["powersgd", "8 bits", "owners", "qadam"])
 def test_a_state_resumes_exactly(name, kind):
@@ -203,7 +202,7 @@ def test_a_state_resumes_exactly(name, kind):
     assert distance(trainer.train(BATCHES[2:], params, restored)[0], right) == 0
 
 
-@pytest.mark.release_except("powersgd")
+@pytest.mark.release
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_a_state_converts_to_another_number_of_hosts_and_keeps_its_mean_error(name):
     two, four = Trainer(name, hosts=2, fsdp=2), Trainer(name, hosts=4, fsdp=2)
@@ -223,7 +222,7 @@ def test_a_state_converts_to_another_number_of_hosts_and_keeps_its_mean_error(na
     assert distance(after, right) < 0.02
 
 
-@pytest.mark.release_except("qadam")
+@pytest.mark.release
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_resize_converts_the_state_of_spread(name):
     two, four = Trainer(name, hosts=2, fsdp=2), Trainer(name, hosts=4, fsdp=2)
@@ -241,6 +240,7 @@ def test_resize_converts_the_state_of_spread(name):
     assert len(saved) < len(jax.tree.leaves(state))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "other",
     [
@@ -255,6 +255,7 @@ def test_a_state_of_other_shards_is_refused(other):
         Trainer("topk", **other).init(saved=saved)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("joined", ["hosts", "rows", None])
 @pytest.mark.parametrize("is_spread", [False, True])
 def test_shards_over_the_workers_are_refused_with_the_codec(joined, is_spread):
@@ -305,6 +306,7 @@ CURES = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("mistake", CURES)
 def test_a_lost_saving_is_said(mistake):
     trainer = Trainer("topk", hosts=2, model=2)
@@ -319,6 +321,7 @@ def test_a_lost_saving_is_said(mistake):
         trainer.step.lower(trainer.params, state, trainer.placed(BATCHES[0]))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_set", [False, True])
 @pytest.mark.parametrize("kind", [AUTO, EXPLICIT], ids=["auto", "explicit"])
 def test_init_outside_of_the_workers_is_sharded_as_state_specs_says(kind, is_set):
@@ -331,6 +334,7 @@ def test_init_outside_of_the_workers_is_sharded_as_state_specs_says(kind, is_set
     assert held(state) == 1 / 4
 
 
+@pytest.mark.release
 def test_an_abstract_mesh_gives_the_shapes_and_shardings_of_the_state():
     trainer = Trainer("powersgd")
     workers = Workers.on(trainer.mesh.abstract_mesh, "hosts")

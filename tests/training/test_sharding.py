@@ -132,7 +132,7 @@ def test_results_match_processing_the_shards_one_by_one(name):
     assert_near(found, expected, 2e-3 if name == "bytegrad" else 2e-6)
 
 
-@pytest.mark.release_except("gradient_allreduce")
+@pytest.mark.release
 @pytest.mark.parametrize("name", LINEAR)
 def test_results_match_those_without_sharding(name):
     _, found, _ = train(on_mesh(), *CASES[name](sharded))
@@ -162,7 +162,7 @@ def over_workers(program):
     return found
 
 
-@pytest.mark.release_except("demo")
+@pytest.mark.release
 @pytest.mark.parametrize("name", CASES)
 def test_each_device_exchanges_its_shard_and_nothing_is_gathered(name):
     state, _, program = train(on_mesh(), *CASES[name](sharded), steps=1)
@@ -193,6 +193,7 @@ def test_each_device_exchanges_its_shard_and_nothing_is_gathered(name):
         assert sent < 0.5 * exact
 
 
+@pytest.mark.release
 def test_a_nan_on_one_shard_reaches_the_mean_but_not_an_unsharded_leaf():
     workers = on_mesh()
     tx = sharded(bytegrad(axis_name="workers"))

@@ -124,6 +124,7 @@ def test_a_loop_equals_the_simulation_and_donates_its_state(make, shape, devices
     chex.assert_trees_all_close(*results, atol=1e-5)
 
 
+@pytest.mark.release
 def test_a_state_continues_on_other_devices_and_workers(tmp_path):
     loop = training(shared(8, 4), gossip)
     state, *_ = loop.step(loop.init(), BATCH)

@@ -153,6 +153,7 @@ def test_each_worker_gets_its_own_gradient_of_any_model(layer, way):
     assert_close(WAYS[way](loss), each_alone(jax.grad(loss), BATCHES))
 
 
+@pytest.mark.release
 def test_a_model_that_communicates_runs_only_its_kernels_in_turn():
     def loss(params, x, mean):
         def layer(x, _):
@@ -223,7 +224,7 @@ LOSSES = {
 }
 
 
-@pytest.mark.release_except("own-jit", "mean-scan")
+@pytest.mark.release
 @pytest.mark.parametrize("form", ["plain", "jit", "scan"])
 @pytest.mark.parametrize("loss", LOSSES)
 def test_a_large_model_needs_the_activations_of_one_worker(loss, form):
@@ -241,7 +242,7 @@ def test_a_large_model_needs_the_activations_of_one_worker(loss, form):
     assert temporaries(16) < 1.5 * temporaries(2)
 
 
-@pytest.mark.release_except("3")
+@pytest.mark.release
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 def test_turns_change_no_number_and_counters_stay_shared(n, monkeypatch):
     def trained():
@@ -263,6 +264,7 @@ def test_turns_change_no_number_and_counters_stay_shared(n, monkeypatch):
     assert count.shape == () and count == 3
 
 
+@pytest.mark.release
 def test_a_simulation_in_turn_has_a_derivative(all_are_large):
     workers = Workers.simulate((2, 2))
     x = BATCHES[:, 0]
@@ -317,6 +319,7 @@ def test_bytes_of_a_simulation_are_refused_with_a_cure_that_works():
     assert wire.count(cured.compile()).bytes_per_worker == 600
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", ["local_training", "exchange"])
 def test_bytes_of_a_simulated_wrapper_are_refused(way):
     workers = Workers.simulate(N)

@@ -77,8 +77,7 @@ def close(found, expected, atol=1e-6):
         np.testing.assert_allclose(x, y, rtol=0, atol=atol)
 
 
-@pytest.mark.quick
-@pytest.mark.release_except("auto-8")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "n"),
     [("simulated", 1), ("simulated", 3), ("auto", 8), ("explicit", 4), ("two axes", 2)],
@@ -196,7 +195,7 @@ def test_a_single_model_is_refused_if_workers_need_their_own():
         bagua_jax.spread(tx, workers).init(START)
 
 
-@pytest.mark.release_except("auto")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["simulated", "auto"])
 def test_a_scan_over_micro_batches_under_each_worker_matches_plain_jax(kind):
     """Under each_worker, gradients are shaped like params, so a scan can sum them."""
@@ -256,7 +255,7 @@ def test_operations_that_mix_batch_rows_warn():
         bagua_jax.value_and_grad(lambda w, x: jnp.mean(w * x), workers)(jnp.ones(()), x)
 
 
-@pytest.mark.quick
+@pytest.mark.release
 def test_nnx_modules_updated_in_place_match_plain_nnx_training():
     """With BatchNorm, dropout and aux outputs, the module matches the plain program."""
     nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
@@ -302,6 +301,7 @@ def test_nnx_modules_updated_in_place_match_plain_nnx_training():
     close(found[1], found[0])
 
 
+@pytest.mark.release
 def test_the_batch_is_split_over_workers_but_a_teachers_weights_are_not():
     """Only the batch is split, although the teacher's weights could also be split.
 
@@ -333,6 +333,7 @@ def test_the_batch_is_split_over_workers_but_a_teachers_weights_are_not():
         gradients(student, teacher, x[:15])
 
 
+@pytest.mark.release
 def test_settings_and_integers_of_a_module_are_not_parameters():
     eqx = pytest.importorskip("equinox")
     workers, _ = places("simulated", 2)
@@ -395,6 +396,7 @@ def test_a_scalar_parameter_has_a_gradient_for_each_worker():
     np.testing.assert_allclose(grads.workers, [0.5, 2.5, 4.5, 6.5])
 
 
+@pytest.mark.release
 def test_complex_parameters_need_split_real_and_imaginary():
     workers, _ = places("simulated", 4)
     split, exact = optax.contrib.split_real_and_imaginary, alg.gradient_allreduce

@@ -18,7 +18,7 @@ RECIPE = str(Path(__file__).parents[2] / "docs" / "recipes" / "pmap.py")
 on_devices = jax.pmap(lambda tree: tree)
 
 
-@pytest.mark.quick
+@pytest.mark.release
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 def test_floats_are_averaged_and_equal_leaves_keep_their_bits(n):
     rows = np.random.default_rng(n).normal(size=(n, 5000))
@@ -133,6 +133,7 @@ assert jax.pmap(lambda a, b: a["key"] == b["key"])(state, restored).all()
 """
 
 
+@pytest.mark.release
 def test_two_processes_get_the_mean_and_the_recipes_losses(tmp_path, monkeypatch):
     with socket.create_server(("localhost", 0)) as server:
         address = f"localhost:{server.getsockname()[1]}"

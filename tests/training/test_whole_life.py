@@ -571,12 +571,12 @@ class Life(stateful.RuleBasedStateMachine):
         self.all_workers_have_the_right_model()
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings(  # true of these runs, and not what they test
     "ignore:local_training. the steps have waited",
     "ignore:replace. weights were edited",
     "ignore:local_training. params= selects arrays that the step does not train",
 )
-@pytest.mark.release_except("*-oracle")
 @pytest.mark.parametrize(
     ("way", "model"),
     [

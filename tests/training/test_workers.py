@@ -128,7 +128,7 @@ def test_in_specs_may_be_a_single_spec_or_a_pytree_prefix():
 # --- the same program in simulation and on devices -----------------------------------
 
 
-@pytest.mark.release_except("4")
+@pytest.mark.release
 @shapes
 def test_training_in_simulation_matches_training_on_devices(shape):
     batches = np.random.default_rng(0).standard_normal((5, 4, 3)).astype(np.float32)

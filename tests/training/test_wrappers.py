@@ -128,7 +128,7 @@ def test_accumulating_equals_one_large_batch(place, chain):
     assert not any(np.asarray(a).any() for a in jax.tree.leaves(state.accumulated))
 
 
-@pytest.mark.release_except("simulate")
+@pytest.mark.release
 @both_places
 def test_accumulate_with_every_k_of_one_equals_the_inner_transform(place):
     chain = CHAINS["bytegrad feedback"]
@@ -578,7 +578,7 @@ WRAPPERS = {
 }
 
 
-@pytest.mark.release_except("conditionally_transform-bytegrad feedback")
+@pytest.mark.release
 @pytest.mark.parametrize("chain", ["allreduce sgd", "bytegrad feedback"])
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 def test_varying_lets_an_exchange_run_inside_optax_wrappers(wrapper, chain):
@@ -686,7 +686,7 @@ def own_steps(tx, x, grads, axis=None):
     return lax.scan(step, state, grads)
 
 
-@pytest.mark.release_except("3")
+@pytest.mark.release
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 def test_local_transforms_keep_a_state_for_each_worker(devices, n):
     """local(tx) and an exchange equal the mean of tx run separately on n machines."""

@@ -19,6 +19,7 @@ def plain_and_our_bytes(loss_fn, params):
     return [sent(compile_step(f, *args)) for f in (jax.value_and_grad(loss_fn), ours)]
 
 
+@pytest.mark.release
 def test_a_generator_is_told_to_divide_its_noise():
     def loss_fn(p, x, is_divided=False):
         noise = jax.random.normal(jax.random.key(0), x.shape)
@@ -33,6 +34,7 @@ def test_a_generator_is_told_to_divide_its_noise():
     assert ours < 0.3 * plain
 
 
+@pytest.mark.release
 def test_experts_that_sort_the_whole_batch_are_told_that_bytes_may_rise():
     def experts(w, x):
         chosen = x[:, :4].argmax(1)

@@ -33,6 +33,7 @@ def later(*values):
     return pytest.param(*values, marks=pytest.mark.release)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("platform", "sizes", "compressor", "is_sharded", "dtype"),
     [
@@ -81,6 +82,7 @@ def test_numbers_and_bytes_are_those_of_separate_encoders(
         assert np.isclose(x, y, rtol=1e-5, atol=0, equal_nan=True).mean() > 0.995
 
 
+@pytest.mark.release
 def test_more_arrays_need_no_more_encoders(monkeypatch):
     mesh = mesh_of(data=4)
     sizes = 4096, 1000, 96, 96, 50

@@ -154,7 +154,7 @@ CASES = {  # the loss, its parameters, and the warning with 8 bits
 }
 
 
-@pytest.mark.release_except("codec-two gradients of one sum")
+@pytest.mark.release
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.parametrize("kind", ["algorithm", "codec"])
 def test_8_bits_save_or_warn_and_the_exact_mean_adds_nothing(name, kind):
@@ -179,6 +179,7 @@ def test_8_bits_save_or_warn_and_the_exact_mean_adds_nothing(name, kind):
     assert distance(exact(*args), plain_step(*args)) < 1e-5
 
 
+@pytest.mark.release
 def test_a_slice_taken_outside_of_the_loss_is_compressed():
     params = {"w": W, "table": draw(2, 2048, 64)}
     loss_fn = lambda p, x: simple(p["w"], x[:, None] + p["table"][:64])  # noqa: E731
@@ -211,6 +212,7 @@ def test_a_branch_in_a_while_loop_is_summed_once():
     assert distance(jax.jit(take(exchange=EXACT))(*args), branch_in_while(W, X)) < 1e-5
 
 
+@pytest.mark.release
 def test_fsdp_names_exact_gathers_and_sends_terms_before_a_sharded_factor():
     normed = lambda p, x: simple(p["w"] * lax.rsqrt(jnp.sum(p["w"] ** 2, 0)), x)  # noqa: E731
     args = put(LINE(), {"w": W}, P("data")), put(LINE(), np.tile(X, (16, 1)), P("data"))

@@ -45,7 +45,7 @@ def rounded(vector, block=128):
     return (low + np.rint((rows - low) / step) * step).reshape(np.shape(vector))
 
 
-@pytest.mark.release_except("8-replicated")
+@pytest.mark.release
 @pytest.mark.parametrize("is_sharded", [False, True], ids=["replicated", "sharded"])
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 def test_each_part_is_rounded_once_and_replicated_sums_once_more(n, is_sharded):
@@ -111,7 +111,7 @@ SHARDED = {
 }
 
 
-@pytest.mark.release_except("auto_axes")
+@pytest.mark.release
 @pytest.mark.parametrize("name", SHARDED)
 def test_fsdp_sends_a_fifth_and_differentiates_at_the_rounded_weights(name):
     loss_fn, kind = SHARDED[name]
@@ -304,7 +304,7 @@ def test_a_cast_to_8_bits_is_refused(argument):
         bagua_jax.grad(jnp.sum, Workers.simulate(3), **options)
 
 
-@pytest.mark.release_except("natural_dithering", "topk")
+@pytest.mark.release
 @pytest.mark.parametrize("name", compressors.REGISTRY)
 def test_every_stateless_compressor_goes_through_or_is_refused(name):
     codec = compressors.REGISTRY[name](*ARGUMENTS.get(name, ()))
@@ -326,6 +326,7 @@ def test_every_stateless_compressor_goes_through_or_is_refused(name):
     assert not np.isfinite(take(w, jnp.asarray(x).at[1, 3, 5].set(np.nan))[1]).all()
 
 
+@pytest.mark.release
 def test_stochastic_rounding_is_unbiased_over_steps():
     codec, w = blockwise(2, 128, "stochastic"), jnp.zeros(4608)
     loss_fn = lambda w, x: jnp.sum(w * x)  # noqa: E731

@@ -121,7 +121,7 @@ def twice(x):
     return jnp.stack([x, -x])
 
 
-@pytest.mark.release_except("in_vmap")
+@pytest.mark.release
 @pytest.mark.parametrize("wrap", [in_scan, in_vmap])
 def test_a_step_may_be_scanned_or_mapped(wrap):
     mesh = mesh_of(data=4)
@@ -135,7 +135,7 @@ def test_a_step_may_be_scanned_or_mapped(wrap):
         jax.jit(wrap(step_of(take(exchange=bytegrad(axis_name="data"))))).lower(*args)
 
 
-@pytest.mark.release_except("blocks")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "exchange",
     [
@@ -166,6 +166,7 @@ def test_an_algorithm_warns_and_the_cure_works(exchange):
     assert sent(cured.compile()) < 0.3 * 6 * 2 * 96 * 8
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("cell", [jnp.asarray, jax.new_ref], ids=["arrays", "refs"])
 def test_large_feedback_of_frozen_parameters_causes_a_warning(cell):
     workers = Workers.simulate(2, "data")
@@ -189,6 +190,7 @@ def test_large_feedback_of_frozen_parameters_causes_a_warning(cell):
     trace("a", params)  # a small part of the state
 
 
+@pytest.mark.release
 def test_there_is_no_warning_if_nothing_is_sent_in_vain():
     mesh = mesh_of(data=4)
     args = put(mesh, LAYER), put(mesh, X, P("data"))
@@ -223,7 +225,7 @@ def test_a_compressor_inside_the_workers_of_local_training():
     assert count(single) == count(stopped(single))
 
 
-@pytest.mark.release_except("most")
+@pytest.mark.release
 @pytest.mark.parametrize("frozen", ["w", "a"], ids=["most", "half"])
 def test_a_chain_and_audit_name_frozen_parameters_and_the_cure_works(frozen):
     mesh = mesh_of(data=4)

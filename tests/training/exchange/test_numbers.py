@@ -166,7 +166,7 @@ def test_grad_returns_what_jax_grad_returns():
     assert distance(jax.tree.map(lambda g: g.mean(0), each), right[0]["w"]) < 1e-5
 
 
-@pytest.mark.release_except("names0")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "names", [("query", "key"), ("q_proj", "k_proj"), ("qkv", "o")]
 )
@@ -268,6 +268,7 @@ def test_a_state_for_real_gradients_is_named_with_a_cure():
     assert 1e-4 < distance(cured, exact) < 0.05
 
 
+@pytest.mark.release
 def test_clipping_before_the_algorithm_keeps_a_spike_out_of_its_memory():
     workers = Workers.simulate(2, "data")
     signs = bagua_jax.algorithms.compressed_mean(

@@ -129,6 +129,7 @@ def test_the_same_holds_with_a_compressor(name):
     assert check_no_copy(loss_of(layer), draw(0, *shape), 3, exchange=BLOCKS) < 2e-2
 
 
+@pytest.mark.release
 def test_the_same_holds_for_layers_of_flax_and_equinox():
     nn, eqx = pytest.importorskip("flax.linen"), pytest.importorskip("equinox")
     key, x = jax.random.key(0), jnp.zeros((1, 4, WIDTH))
@@ -181,7 +182,7 @@ def test_the_exact_mean_sends_the_products_as_they_are():
     assert sent.count("%") == 2 and "multiply" not in sent
 
 
-@pytest.mark.release_except("3-all_gather", "3-scatter_reduce", "2-codec")
+@pytest.mark.release
 @pytest.mark.parametrize("plan", ["all_gather", "scatter_reduce", "codec"])
 @pytest.mark.parametrize("n", [2, 3, 8])
 def test_messages_of_16_bits_are_not_joined_or_stacked_as_float32(n, plan):
@@ -229,7 +230,7 @@ GUARDED = {
 }
 
 
-@pytest.mark.release_except("powersgd", "overflow of a cast", "hidden")
+@pytest.mark.release
 @pytest.mark.parametrize("name", GUARDED)
 def test_a_bad_element_makes_all_gradients_nan_and_leaves_the_state(name):
     exchange, bad = GUARDED[name]

@@ -4,6 +4,7 @@ import sys
 
 import jax
 import numpy as np
+import pytest
 from exchanging import LAYERS, deep, draw, mesh_of
 from jax.sharding import PartitionSpec as P
 from two_processes import run_two
@@ -39,6 +40,7 @@ def norms(workers, place):
     return [*found, float(step(sharded, x, None)[0])]
 
 
+@pytest.mark.release
 def test_state_and_sharded_parameters_work_across_processes():
     said = run_two([__file__], devices=2)
     expected = norms(Workers.simulate(4, "data"), lambda x, spec: x)

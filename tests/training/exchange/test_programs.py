@@ -227,7 +227,7 @@ CASES = {  # the loss, its parameters, its batch, the batch's specs, and options
 }
 
 
-@pytest.mark.release_except("tied embedding")
+@pytest.mark.release
 @pytest.mark.parametrize("name", CASES)
 def test_the_exact_mean_is_the_gradient_and_8_bits_send_a_quarter(name):
     function, params, batch, spec, options = CASES[name]
@@ -251,6 +251,7 @@ def test_the_exact_mean_is_the_gradient_and_8_bits_send_a_quarter(name):
     assert sent(small) <= 0.27 * min(whole, sent(plain))
 
 
+@pytest.mark.release
 def test_weights_of_ragged_dot_are_compressed_outside_of_shard_map():
     params, x = put(LINE(), draw(5, 4, 64, 256)), put(LINE(), draw(6, 512, 64), ROW)
     loss_fn = lambda p, x: jnp.mean((experts(p, x) - 1) ** 2)  # noqa: E731
@@ -266,7 +267,7 @@ def test_weights_of_ragged_dot_are_compressed_outside_of_shard_map():
     assert sent(exact) - sent(small) > 0.73 * 1.5 * params.nbytes
 
 
-@pytest.mark.release_except("AxisType.Explicit")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 def test_the_workers_axis_may_be_the_second_of_a_dimension(kind):
     mesh, spec = mesh_of(kind, data=2, fsdp=2), P(("fsdp", "data"))
@@ -345,6 +346,7 @@ def test_a_wrong_batch_axis_warns_with_a_cure_and_changes_no_number():
     assert distance(found, jax.jit(jax.value_and_grad(mse))(*args)) < 1e-5
 
 
+@pytest.mark.release
 def test_rows_that_are_merged_behind_another_axis_are_named_with_a_cure():
     def step(axis):
         loss_fn = lambda p, x: mse(p, jnp.stack([x, -2 * x], axis).reshape(-1, 64))  # noqa: E731
@@ -358,6 +360,7 @@ def test_rows_that_are_merged_behind_another_axis_are_named_with_a_cure():
     assert sent(step(1)) < min(sent(behind), 0.26 * 1.5 * 4 * 2 * 64 * 256)
 
 
+@pytest.mark.release
 def test_micro_batches_of_consecutive_rows_are_named_with_a_cure():
     def sliced(p, x):
         part = lambda i: mse(p, lax.dynamic_slice_in_dim(x, 4 * i, 4))  # noqa: E731
@@ -379,6 +382,7 @@ def test_micro_batches_of_consecutive_rows_are_named_with_a_cure():
     assert sent(compile_step(cured, *args)) < 0.26 * whole
 
 
+@pytest.mark.release
 def test_closed_over_arrays_and_those_of_numpy_can_be_named():
     workers, x = Workers.simulate(4, "data"), draw(6, 3, 16, 64)
     right = jax.value_and_grad(mse)(DENSE, x)

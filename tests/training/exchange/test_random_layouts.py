@@ -226,12 +226,13 @@ def check(seed, is_counted, platform="cpu"):
     assert far[2] <= 0.35 * far[0] or warned, described
 
 
-@pytest.mark.release_except("0", "1")
+@pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_exact_mean_is_right_and_8_bits_save_or_warn(seed):
     check(seed, is_counted=True)
 
 
+@pytest.mark.release
 def test_terms_that_are_added_get_one_sharding_inside_a_worker():
     check(27, is_counted=False)
 

@@ -69,6 +69,7 @@ def test_an_algorithm_gives_what_it_gives_in_a_program_of_one_worker(name):
     assert distance(found, jax.tree.map(lambda g: g[0], expected)) < 2e-3
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", [k for k in FIRST_ROWS if k not in GRADIENT_SIDE])
 def test_other_algorithms_are_refused_with_their_door(name):
     is_optimizer = alg.REGISTRY[name].placement == "optimizer"
@@ -78,7 +79,7 @@ def test_other_algorithms_are_refused_with_their_door(name):
         jax.eval_shape(take, DENSE, BATCHES[0])
 
 
-@pytest.mark.release_except("feedback-AxisType.Explicit")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 @pytest.mark.parametrize(
     "exchange",
@@ -97,7 +98,7 @@ def test_state_is_sharded_costs_no_bytes_and_resumes_bit_for_bit(exchange, kind)
     assert distance(step(params, restored, xs[1]), step(params, state, xs[1])) == 0
 
 
-@pytest.mark.release_except("old3-new3")
+@pytest.mark.release
 @pytest.mark.parametrize(("old", "new"), [(4, 3), (2, 8), (4, 1), ((2, 2), (3, 2))])
 def test_on_other_workers_no_error_is_lost(old, new):
     """The sum of all gradients is that of the exact ones, minus the errors."""
@@ -129,6 +130,7 @@ def test_on_other_workers_no_error_is_lost(old, new):
     assert (state["count"] == 13).all()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "exchange", [FEEDBACK, alg.delayed_gradients(axis_name="data", staleness=1)]
 )
@@ -142,6 +144,7 @@ def test_a_step_that_is_not_finite_is_seen_and_leaves_the_state(exchange):
     assert np.isnan(params["up"]).all() and distance(after, state) == 0
 
 
+@pytest.mark.release
 def test_refs_are_updated_in_place():
     mesh = mesh_of(data=4)
     workers, params = Workers.on(mesh, "data"), put(mesh, DENSE)
@@ -203,6 +206,7 @@ def test_nnx_differentiates_a_filter_and_keeps_what_the_loss_changes():
     assert any(np.any(kept[name][...]) for name in state)
 
 
+@pytest.mark.release
 def test_equinox_modules_keep_their_settings():
     eqx = pytest.importorskip("equinox")
     model = eqx.nn.MLP(64, 64, 128, 1, key=jax.random.key(0))

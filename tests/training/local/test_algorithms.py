@@ -59,7 +59,7 @@ def test_a_weight_side_algorithm_equals_its_chain(row):
     assert distance(run(step)["each"], chained(row.make("data"))) < 1e-5
 
 
-@pytest.mark.release_except("scaffold-local_steps=3")
+@pytest.mark.release
 @pytest.mark.parametrize("row", WEIGHT_SIDE, ids=ids(WEIGHT_SIDE))
 def test_a_hierarchical_algorithm_keeps_the_devices_of_a_node_equal(row):
     workers = Workers.devices((4, 2))

@@ -104,7 +104,7 @@ DELAYED = {
 }
 
 
-@pytest.mark.release_except("eager")
+@pytest.mark.release
 @pytest.mark.parametrize("name", DELAYED)
 def test_a_delayed_algorithm_never_needs_a_message_in_the_step_that_sends_it(name):
     step, difference = both(DELAYED[name], (2, 1))
@@ -113,7 +113,7 @@ def test_a_delayed_algorithm_never_needs_a_message_in_the_step_that_sends_it(nam
     assert any(plan.sends for plan in plans) and not any(map(waits, plans))
 
 
-@pytest.mark.release_except("layers")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "options", [{}, {"layers": "layers"}], ids=["leaves", "layers"]
 )
@@ -138,7 +138,7 @@ def test_the_devices_hold_the_users_state_and_one_fragment(options):
             )
 
 
-@pytest.mark.release_except("AxisType.Explicit")
+@pytest.mark.release
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 def test_workers_of_several_devices_send_their_shards(kind):
     mesh = make_mesh((2, 2), kind=kind)
@@ -155,7 +155,7 @@ def test_workers_of_several_devices_send_their_shards(kind):
     assert step.abstract()["exchange"].anchor["w"].sharding.spec == P("data", "fsdp")
 
 
-@pytest.mark.release_except("False")
+@pytest.mark.release
 @pytest.mark.parametrize("has_master", [False, True])
 def test_bfloat16_parameters_keep_their_small_moves(has_master):
     def with_master(state, x):
@@ -214,7 +214,7 @@ def test_orbax_saves_a_state_in_mid_flight(tmp_path):
     assert distance(run(step, restored, ROWS[2:]), run(step, state, ROWS[2:])) == 0
 
 
-@pytest.mark.release_except("False")
+@pytest.mark.release
 @pytest.mark.parametrize("donate", [True, False])
 @pytest.mark.filterwarnings("ignore:replace. weights were edited")  # on purpose
 def test_average_and_replace_are_safe_at_any_step(donate):
@@ -232,6 +232,7 @@ def test_average_and_replace_are_safe_at_any_step(donate):
     assert distance(*map(history, steps)) < 1e-5
 
 
+@pytest.mark.release
 def test_parts_with_their_own_algorithms_run_under_the_callers_mesh():
     parts = {"late": streaming(), "now": algorithms.local_sgd(**WHERE)}
     labels = {"empty": "late", "scalar": "late", "w": "late", "stats": "now"}
@@ -247,6 +248,7 @@ def test_parts_with_their_own_algorithms_run_under_the_callers_mesh():
     assert difference < 1e-5
 
 
+@pytest.mark.release
 def test_all_devices_can_be_workers():
     step, difference = both(streaming(), (8, 1), rows=draw(6, 8))
     assert difference < 1e-5
@@ -259,6 +261,7 @@ def test_a_jax_that_makes_backends_in_another_way_is_named(monkeypatch):
         make(diloco(), (7, 1), background=True)
 
 
+@pytest.mark.release
 def test_simulated_workers_ignore_the_background():
     step, difference = both(streaming(), 4)
     assert difference == 0 and step.waited == 0
@@ -311,7 +314,7 @@ def test_a_slow_exchange_is_reported_once_and_changes_no_number(monkeypatch):
 # --- steps that guard themselves ---
 
 
-@pytest.mark.release_except("where2-True")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("where", "background"), [(4, False), ((4, 1), False), ((4, 1), True)]
 )

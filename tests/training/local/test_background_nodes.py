@@ -153,6 +153,7 @@ def test_a_node_has_the_numbers_that_it_has_without_the_background(row):
     assert distance(found["each"], right["each"]) < (1e-5 if is_exact else 3e-4)
 
 
+@pytest.mark.release
 def test_eager_diloco_takes_a_node_for_one_worker():
     found, right = (
         run(make(algorithms.eager_diloco(axis_name=AXES, local_steps=3), shape, False))
@@ -234,6 +235,7 @@ def test_the_abstract_state_has_shardings_and_can_be_lowered():
     assert len({step.lower(x, ROWS[0]).as_text() for x in (state, abstract)}) == 1
 
 
+@pytest.mark.release
 def test_the_cure_of_the_warning_gives_the_new_form():
     lean, usual = (make(streaming(), background=b) for b in (True, False))
     lean.init(FIRST, ROWS[0])

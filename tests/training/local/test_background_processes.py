@@ -237,6 +237,7 @@ run(step, state, np.tile(ROWS, (9, 1)))
 """
 
 
+@pytest.mark.release
 def test_steps_run_while_a_message_is_under_way(tmp_path):
     run_two(["-c", START + OVERLAP], tmp_path, devices=1)
 

@@ -46,7 +46,7 @@ def run(step, state, count=2):
     return state
 
 
-@pytest.mark.release_except("3-7", "(4, 2)-0")
+@pytest.mark.release
 @pytest.mark.parametrize("start", [0, 7])
 @pytest.mark.parametrize("where", [1, 3, 8, (4, 2)], ids=str)
 def test_counters_are_those_of_the_plain_step(where, start):
@@ -59,6 +59,7 @@ def test_counters_are_those_of_the_plain_step(where, start):
     assert distance(step.average(state), run(counting, first, 4)) < 1e-3
 
 
+@pytest.mark.release
 def test_counters_survive_a_resize_an_edit_and_a_comparison():
     four, two = (wrap(counting, n, EVERY_STEP) for n in (4, 2))
     first = first_state(8)

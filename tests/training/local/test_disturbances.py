@@ -95,6 +95,7 @@ def released(*case):
 ROUNDS = {"axis_name": "data", "local_steps": 2}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "algorithm",
     [
@@ -194,6 +195,7 @@ def test_a_state_that_was_pickled_without_its_optimizer_trains_on():
         step(copy, ROWS)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_a_static_field_may_be_an_array_or_none(is_nested):
     struct = needs("flax.struct")
@@ -246,6 +248,7 @@ def test_replace_changes_to_an_optimizer_with_another_state():
         wrap_more.replace(state, lambda s: {"params": s["params"] | {"b": jnp.ones(2)}})
 
 
+@pytest.mark.release
 def test_nnx_objects_keep_their_own_settings():
     nnx = needs("flax.nnx")
 

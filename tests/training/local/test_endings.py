@@ -57,6 +57,7 @@ def _case(name, where, dtype=jnp.float32, *, is_quick=False):
     return pytest.param(name, where, dtype, marks=[pytest.mark.quick] * is_quick)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "where", "dtype"),
     [
@@ -96,6 +97,7 @@ def test_ruined_elements_keep_their_values_and_the_others_move(name, where, dtyp
         )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["adamw", "clipped", "decay"])
 def test_undoing_needs_a_mask_and_no_second_state(name):
     tx, x = OPTIMIZERS[name], draw(2, *SHAPE)

@@ -54,6 +54,7 @@ def test_inputs_may_be_trees_with_several_batch_dimensions_and_sizes():
         )
 
 
+@pytest.mark.release
 def test_a_train_state_with_batch_norm_equals_the_loop():
     linen = pytest.importorskip("flax.linen", exc_type=ImportError)
     from flax.training import train_state
@@ -103,6 +104,7 @@ def make_nnx_step(nnx):
     return train_step
 
 
+@pytest.mark.release
 def test_nnx_objects_that_change_in_place_equal_the_loop(nnx):
     train_step, objects = make_nnx_step(nnx), make_objects(nnx)
     each = [make_objects(nnx) for _ in range(2)]
@@ -152,6 +154,7 @@ def test_nnx_objects_among_the_inputs_must_not_change(nnx):
     assert total.mean() == pytest.approx(float(teacher(BATCHES[0]).sum()), rel=1e-4)
 
 
+@pytest.mark.release
 def test_an_equinox_model_keeps_its_functions_and_settings():
     eqx = pytest.importorskip("equinox")
     layers = eqx.nn.MLP(4, 4, 8, 1, key=jax.random.key(0)), eqx.nn.Dropout(0.0)

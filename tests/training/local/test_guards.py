@@ -171,6 +171,7 @@ def test_a_step_of_nnx_is_refused_even_if_the_loop_keeps_its_results():
             losses.append(step(model, X))
 
 
+@pytest.mark.release
 def test_many_calls_from_ordinary_states_are_accepted_if_nothing_is_lost():
     step, state = wrap(descend, 2, donate=False), FIRST
     kept = [step(FIRST, X) for _ in range(9)]

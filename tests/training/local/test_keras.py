@@ -119,6 +119,7 @@ def wrapped(keras, workers, algorithm=None):
     return model, local_training(model, algorithm or diloco(), workers)
 
 
+@pytest.mark.release
 def test_fit_resumes_in_mid_round_from_its_own_files(keras, tmp_path):
     two, file = Workers.devices(2, "data"), tmp_path / "run.weights.h5"
     model, step = wrapped(keras, two)
@@ -156,7 +157,7 @@ def test_fit_resumes_in_mid_round_from_its_own_files(keras, tmp_path):
     assert again.state["exchange"].count == 1
 
 
-@pytest.mark.release_except("devices")
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:Explicitly requested dtype")
 @pytest.mark.parametrize("make", [Workers.simulate, Workers.devices])
 def test_integer_metrics_count_every_sample(keras, make):
@@ -175,7 +176,7 @@ def test_integer_metrics_count_every_sample(keras, make):
     np.testing.assert_array_equal(metric.total_cm, right + 5)
 
 
-@pytest.mark.release_except("orbax weights")
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:Sharding info not provided")
 @pytest.mark.parametrize("kind", ["orbax", "orbax weights", "shards"])
 def test_fit_resumes_from_every_format_of_keras(keras, tmp_path, kind):
@@ -207,6 +208,7 @@ def test_fit_resumes_from_every_format_of_keras(keras, tmp_path, kind):
     other.set_state_tree(tree)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("door", ["local_training", "exchanged"])
 def test_a_model_of_load_model_needs_the_workers_state_from_its_file(
     keras, tmp_path, door
@@ -233,6 +235,7 @@ def test_a_model_of_load_model_needs_the_workers_state_from_its_file(
     assert distance(other.get_weights(), model.get_weights()) == 0
 
 
+@pytest.mark.release
 def test_a_plain_model_in_the_middle_of_a_run_may_begin_local_steps(keras, tmp_path):
     model, file = make_model(keras), tmp_path / "model.keras"
     model.fit(X, Y, **FIT)
@@ -246,6 +249,7 @@ def test_a_plain_model_in_the_middle_of_a_run_may_begin_local_steps(keras, tmp_p
     assert distance(loaded.get_weights(), model.get_weights()) == 0
 
 
+@pytest.mark.release
 def test_new_weights_reach_the_workers_and_survive_a_refusal(keras):
     workers = Workers.simulate(2, "data")
     model, _ = wrapped(keras, workers, algorithms.bytegrad(axis_name="data"))
@@ -259,6 +263,7 @@ def test_new_weights_reach_the_workers_and_survive_a_refusal(keras):
     assert distance(step.state["exchange"].anchor, first[:2] + first[4:]) == 0
 
 
+@pytest.mark.release
 def test_fit_says_what_it_leaves_out_and_what_it_cannot_save(keras):
     model = make_model(keras)
     step = local_training(model, diloco(), Workers.simulate(4, "data"))

@@ -220,9 +220,7 @@ IN_GROUPS = {
 }
 
 
-@pytest.mark.release_except(
-    *(f"{name}-2" for name in [*LAWFUL][::3]), "sum-1", "kernel-1"
-)
+@pytest.mark.release
 @pytest.mark.parametrize("rows", [1, 2, 7])
 @pytest.mark.parametrize("name", LAWFUL)
 def test_a_step_keeps_its_meaning(name, rows):
@@ -231,7 +229,7 @@ def test_a_step_keeps_its_meaning(name, rows):
     assert off(on_copies(plain, state, own), right, state) < 1e-4
 
 
-@pytest.mark.release_except(*(f"{name}-2" for name in IN_GROUPS))
+@pytest.mark.release
 @pytest.mark.parametrize("rows", [2, 8])
 @pytest.mark.parametrize("name", IN_GROUPS)
 def test_micro_batches_keep_their_meaning(name, rows):
@@ -267,7 +265,7 @@ AS_WRITTEN = {
 }
 
 
-@pytest.mark.release_except(*(f"{name}-6" for name in AS_WRITTEN))
+@pytest.mark.release
 @pytest.mark.parametrize("rows", [1, 2, 6])
 @pytest.mark.parametrize("name", AS_WRITTEN)
 def test_noise_covers_its_whole_range_on_each_worker(name, rows):
@@ -394,7 +392,7 @@ MEETING = {
 }
 
 
-@pytest.mark.quick
+@pytest.mark.release
 @pytest.mark.parametrize("name", MEETING)
 def test_rows_that_meet_are_refused_with_the_users_line(name):
     step = wrap(descent(MEETING[name]), N, EVERY_STEP, noise="equal")
@@ -544,7 +542,7 @@ def random_step(rng):
     return step, {"params": W, "opt": tx.init(W), "seen": np.int32(3), "mean": draw(5)}
 
 
-@pytest.mark.release_except("0", "1", "2")
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(60))
 def test_a_random_step_equals_the_plain_step_on_copies_of_each_workers_rows(seed):
     rng = np.random.default_rng(seed)
@@ -574,7 +572,7 @@ def in_shards(mesh, body):
     return lambda w, x: mapped(w, x) + (w**2).sum()
 
 
-@pytest.mark.release_except("Auto-4-False", "Explicit-1-True")
+@pytest.mark.release
 @pytest.mark.parametrize("background", [False, True])
 @pytest.mark.parametrize("rows", [1, 4])
 @pytest.mark.parametrize(
@@ -640,7 +638,7 @@ def next_token(table, tokens):
     return optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:]).mean()
 
 
-@pytest.mark.quick
+@pytest.mark.release
 def test_a_batch_with_a_device_axis_needs_pmap_and_loses_that_axis():
     plain, first = descent(next_token), {"params": W}
     tokens = np.random.default_rng(0).integers(0, 5, (4, 3, 7))

@@ -92,6 +92,7 @@ CASES = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", CASES)
 def test_a_leaf_is_stored_for_each_worker_if_and_only_if_it_can_differ(name):
     def train_step(state, x):
@@ -213,7 +214,7 @@ def noisy_step(state, x, given):
     return state | new, noise, again
 
 
-@pytest.mark.release_except("2")
+@pytest.mark.release
 @pytest.mark.parametrize("where", [2, (2, 2)])
 def test_workers_draw_their_own_noise_from_any_kind_of_key(where):
     step = wrap(noisy_step, where if where == 2 else make_mesh(where), batch_axes=0)

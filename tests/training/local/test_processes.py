@@ -1,5 +1,6 @@
 """Run ``local_training`` in two processes, each of which is a worker of two devices."""
 
+import pytest
 from two_processes import run_two
 
 PROGRAM = """
@@ -76,5 +77,6 @@ assert not refused(other, same, algorithms.noloco(axis_name="data", local_steps=
 """
 
 
+@pytest.mark.release
 def test_processes_take_local_steps_without_waiting_for_each_other(tmp_path):
     run_two(["-c", PROGRAM], tmp_path / "done", devices=2)

@@ -243,7 +243,7 @@ def random_layout(rng):
     return at, {name: spec(x) for name, x in PARAMS.items()}
 
 
-@pytest.mark.release_except("0", "1")
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:local_training.*each device holds")
 @pytest.mark.filterwarnings("ignore:local_training.*frozen weights")  # in a while_loop
 @pytest.mark.parametrize("seed", SEEDS)

@@ -23,6 +23,7 @@ STATES = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", STATES)
 def test_a_lenient_restore_into_the_trainers_own_state_is_refused(name, tmp_path):
     first, params_of, with_params = STATES[name]

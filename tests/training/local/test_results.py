@@ -34,7 +34,7 @@ def right(n):
     return reference(PLAIN, start(), BATCHES, n)
 
 
-@pytest.mark.release_except("8")
+@pytest.mark.release
 @pytest.mark.parametrize("n", [1, 3, 8])
 def test_simulated_workers_equal_the_loop(n):
     state, metrics, _ = train(wrap(PLAIN, n), start())
@@ -43,7 +43,7 @@ def test_simulated_workers_equal_the_loop(n):
     assert metrics["loss"].shape == (n,)
 
 
-@pytest.mark.release_except("shape0")
+@pytest.mark.release
 @pytest.mark.parametrize("shape", [(2, 2), (4, 1)])
 def test_devices_equal_the_loop_and_send_only_exchanges(shape):
     mesh = make_mesh(shape)

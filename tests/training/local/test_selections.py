@@ -353,6 +353,7 @@ def test_arrays_that_the_model_is_made_of_are_no_averages(name):
         assert said(train_step, state, params) == []
 
 
+@pytest.mark.release
 def test_the_manuals_line_for_nnx_is_right_with_lora_and_an_ema():
     nnx = pytest.importorskip("flax.nnx")
     if not hasattr(nnx, "EMA"):

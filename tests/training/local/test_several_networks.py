@@ -62,6 +62,7 @@ def by_hand(n, flags):
     return jax.tree.map(lambda *x: np.stack(x), *states)
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:local_training. the steps have waited")
 @pytest.mark.parametrize(
     ("n", "turn", "background"),
@@ -81,6 +82,7 @@ def test_networks_take_turns_by_a_flag(n, turn, background):
     assert distance(state["each"], by_hand(n, flags)) < 1e-4
 
 
+@pytest.mark.release
 def test_a_new_program_opens_a_checkpoint_with_the_moments_of_both_networks():
     step, later, smaller = (wrap(take_turns, n, AVERAGE) for n in (3, 3, 2))
     state = step(step(first_state(), X, is_actor=False), X, is_actor=True)
@@ -114,6 +116,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_only_a_trained_network_that_is_not_selected_is_refused(name):
     tx = OPTIMIZERS[name]
@@ -150,6 +153,7 @@ def descend_both(networks, x):
     return optax.tree.add_scale(networks, -0.1, grads), loss
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("params", [lambda s: s["actor"], lambda s: s], ids=["", "all"])
 def test_each_worker_keeps_its_personal_layer(params):
     options = {"params": params, "personal": lambda s: s["critic"]}
@@ -232,6 +236,7 @@ SQUARES = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", SQUARES)
 def test_a_statistic_of_gradients_that_the_loss_reads_is_not_trained(name):
     def train_step(s, x):

@@ -292,6 +292,7 @@ def test_small_moves_of_narrow_parameters_add_up(where, dtype):
     assert float(step.average(state)) == 1.5 - 10 * unit
 
 
+@pytest.mark.release
 def test_a_state_with_many_arrays_starts_in_several_programs(monkeypatch):
     mesh = make_mesh()
     first, x = start(mesh), put(BATCHES[0], mesh, ROWS)

@@ -28,9 +28,7 @@ ALGORITHMS = {
 }
 
 
-@pytest.mark.release_except(
-    "diloco-simulated", "gossip-devices", "streaming-background"
-)
+@pytest.mark.release
 @pytest.mark.parametrize("where", ["simulated", "devices", "background"])
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_the_healthy_workers_survive_the_error(name, where):
@@ -108,5 +106,6 @@ for algorithm, background, last in [
 """
 
 
+@pytest.mark.release
 def test_all_processes_stop_in_the_same_call():
     run_two(["-c", TWO], devices=1)

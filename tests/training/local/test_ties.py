@@ -246,7 +246,7 @@ def test_an_outer_optimizer_clips_by_the_norm_of_the_whole_model():
     assert distance(found, [draw(4) + right[8], draw(8, 4) + right[:8]]) < 1e-5
 
 
-@pytest.mark.release_except("edit")
+@pytest.mark.release
 @pytest.mark.parametrize(
     "algorithm",
     [

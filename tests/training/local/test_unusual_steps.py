@@ -177,6 +177,7 @@ class Named:
     __hash__ = None
 
 
+@pytest.mark.release
 def test_the_nodes_of_a_state_are_never_compared():
     algorithm = diloco(1, outer_learning_rate=1.0, outer_momentum=0.0)
     four, two = (wrap(descend, n, algorithm) for n in (4, 2))

@@ -28,7 +28,7 @@ from bagua_jax.experiments.tasks._supervised import Evaluation
 _SMALL_LOSS = 2  # a smaller training loss can double by the noise of its batch
 _QUEUED_BYTES = 2**20  # smaller evaluations start together; waiting would dominate
 _ROUNDING = 1e-7  # relative to the largest weight of an array
-_LONG_ON_CPUS = 2**30  # bytes of the results of all products
+_LONG_ON_CPUS = 2**28  # bytes of the results of all products
 _LONG_ON_ACCELERATORS = 2**36
 _SCORES = object()  # a judge returns them next to the metrics
 
@@ -52,7 +52,7 @@ class Judge:
         return dict(zip(self._names, values, strict=True))
 
     def takes_long(self, params: Any, test: Any, state: Any) -> bool:
-        """Return whether a call takes about a second or more, by its products."""
+        """Return whether a call takes about half a second or more, by its products."""
         traced = self._values.trace(params, test, state)
         long = _LONG_ON_CPUS if target.current().is_cpu else _LONG_ON_ACCELERATORS
         return sizes.of_products(traced.jaxpr.jaxpr.eqns) >= long

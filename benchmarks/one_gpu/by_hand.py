@@ -1,6 +1,5 @@
-"""The study in plain JAX, as a loop over replicas: ``by_hand STUDY FOLDER MODEL``.
+"""The study in plain JAX, as a loop over replicas: ``by_hand STUDY FOLDER``.
 
-MODEL is ``plain`` for the decoder below, or ``ours`` for that of the task ``language``.
 It prints the seconds of a step of all replicas.
 """
 
@@ -77,20 +76,13 @@ def plain_loss(study: Study, params: dict, tokens: jax.Array) -> jax.Array:
     return optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:]).mean()
 
 
-def main(study: Study, folder: Path, model: str) -> None:
-    if model == "ours":
-        from bagua_jax.experiments.tasks._gpt import GPT
-
-        decoder = GPT(study.vocabulary, study.width, study.heads, study.layers)
-        draw, model_loss = decoder.init, decoder.loss
-    else:
-        draw, model_loss = (functools.partial(f, study) for f in (init, plain_loss))
+def main(study: Study, folder: Path) -> None:
     inner = optax.adamw(LEARNING_RATE)
     outer = optax.sgd(0.7, momentum=0.9, nesterov=True)
 
     @jax.jit
     def loss(params, tokens):
-        return model_loss(optax.tree.cast(params, study.compute), tokens)
+        return plain_loss(study, optax.tree.cast(params, study.compute), tokens)
 
     @functools.partial(jax.jit, donate_argnums=(0, 1))
     def step(params, moments, tokens):
@@ -111,7 +103,7 @@ def main(study: Study, folder: Path, model: str) -> None:
     def evaluate(params):
         return np.mean([loss(params, x) for x in windows("test.bin", study.rows)])
 
-    shared = jax.jit(draw)(jax.random.key(0))
+    shared = jax.jit(init, static_argnums=0)(study, jax.random.key(0))
     momentum = outer.init(shared)
     replicas = [jax.tree.map(jnp.copy, shared) for _ in range(WORKERS)]
     moments = [inner.init(shared) for _ in range(WORKERS)]
@@ -130,4 +122,4 @@ def main(study: Study, folder: Path, model: str) -> None:
 
 
 if __name__ == "__main__":
-    main(STUDIES[sys.argv[1]], Path(sys.argv[2]), sys.argv[3])
+    main(STUDIES[sys.argv[1]], Path(sys.argv[2]))

@@ -73,14 +73,10 @@ def ours(name: str, folder: Path) -> float:
     return 1 / json.loads(summary.read_text())["time/steps_per_s"]
 
 
-def by_hand(model: str) -> Peer:
-    """Return the loop in plain JAX, with the model ``plain`` or ``ours``."""
-
-    def train(name, folder):
-        module = "benchmarks.one_gpu.by_hand"
-        return float(_run([sys.executable, "-m", module, name, folder, model], folder))
-
-    return train
+def by_hand(name: str, folder: Path) -> float:
+    """Run the loop in plain JAX."""
+    module = "benchmarks.one_gpu.by_hand"
+    return float(_run([sys.executable, "-m", module, name, folder], folder))
 
 
 def exogym(checkout: Path, python: str) -> Peer:
@@ -89,16 +85,15 @@ def exogym(checkout: Path, python: str) -> Peer:
 
     def train(name, folder):
         module = "benchmarks.one_gpu.with_exogym"
-        return float(_run([python, "-m", module, name, folder], folder, *paths))
+        # With all threads in each of its processes, it is several times slower.
+        threads = f"OMP_NUM_THREADS={max((os.cpu_count() or 1) // WORKERS, 1)}"
+        command = ["env", threads, python, "-m", module, name, folder]
+        return float(_run(command, folder, *paths))
 
     return train
 
 
-IN_JAX = {
-    OURS: ours,
-    "by hand": by_hand("plain"),
-    "by hand, our model": by_hand("ours"),
-}
+IN_JAX = {OURS: ours, "by hand": by_hand}
 
 
 def _run(command: list, folder: Path, *paths: Path) -> str:

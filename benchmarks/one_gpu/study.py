@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 WORKERS = 8
-LOCAL_STEPS = 10
+LOCAL_STEPS = 5
 STEPS = 2 * LOCAL_STEPS + 1  # the first step compiles; the second round is timed
 LEARNING_RATE = 1e-3
 TEST_ROWS = 64  # as EXO Gym has by default

@@ -66,8 +66,9 @@ def main(study: Study, folder: Path) -> None:
         minibatch_size=study.rows,  # spares its search
         val_size=TEST_ROWS,
         autocast=study.compute == "bfloat16",
+        run_name="study",
     )
-    ends = np.loadtxt(strategy.times)  # it exchanges in the steps 11 and 21
+    ends = np.loadtxt(strategy.times)  # it exchanges in the steps 6 and 11
     print((ends[-1] - ends[-1 - LOCAL_STEPS]) / LOCAL_STEPS)
 
 

@@ -571,7 +571,7 @@ def test_latencies_match_the_recorded_predictions(
     cuda, monkeypatch, tmp_path, cluster, constants, operation, microseconds
 ):
     """Compare with the latencies that jax 0.10.2 predicted for 16 MiB per device."""
-    if jax.__version__ != "0.10.2":
+    if jax.__version_info__ >= (0, 12):
         pytest.skip("another version of XLA may have another model")
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))
     cluster = Cluster.parse(cluster)

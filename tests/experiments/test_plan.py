@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from bagua_jax import network, planning
+from bagua_jax.experiments import cli
 from bagua_jax.planning import compiling
 
 pytestmark = pytest.mark.quick
@@ -268,3 +269,16 @@ def test_64_resnet18s_fit(lab, monkeypatch, algorithm, gpus, least, most):
     assert (status, err) == (0, "")
     (row,) = results(lab, f"{gpus}-h100-{64 // gpus}-per-device")
     assert least < row["memory_bytes"] / 1e9 < most
+
+
+@pytest.mark.release
+@pytest.mark.plan
+def test_eight_replicas_of_the_shipped_decoder_need_at_most_20_gb(lab, monkeypatch):
+    pytest.importorskip("jax_cuda13_plugin", reason="needs bagua-jax[plan-gpu]")
+    monkeypatch.setenv("BAGUA_JAX_CACHE", str(lab.root / "cache"))
+    monkeypatch.chdir(lab.root)
+    words = "plan one_gpu --algorithms diloco --cluster 1:h100 --per-device 8"
+    assert cli.main(words.split()) == 0
+    (file,) = lab.root.glob("runs/one_gpu/plan-*.json")
+    (row,) = json.loads(file.read_text())["plans"]
+    assert 11 < row["memory_bytes"] / 1e9 <= 20

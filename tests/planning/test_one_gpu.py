@@ -29,6 +29,7 @@ from bagua_jax.training._per_worker import convolutions
 
 pytestmark = pytest.mark.plan
 CONFIGS = {path.stem: _files.load(path) for path in _files.shipped().values()}
+del CONFIGS["one_gpu"]  # its states have 11 GB; test_plan.py compiles it from shapes
 RUNS = [(name, k) for name, x in CONFIGS.items() for k in range(len(x.algorithms))]
 IMAGES = {
     "/usr/share/datasets/fashion-mnist": (28, 28),
@@ -66,6 +67,7 @@ def lowered_steps(run, patch) -> list:
     for module in at_once, epochs, rounds:
         patch.setattr(module, "jax", recording)
     patch.setattr(sharing, "compile_once", lambda x, _, **__: found.update(step=x))
+    patch.setattr(stepping, "_fitting", lambda step: step)
     patch.setattr(convolutions, "looped", lambda fn, n: fn)  # as on a GPU
     task, data = tasks.with_data(run.task, run.seed, run.workers)
     sources = [stepping.source_of(run, task, data)]

@@ -70,7 +70,6 @@ def tracking(*, axis_name, recovers=True):
     return gradients.transform("tracking", init, step, axis_name, **options)
 
 
-@pytest.mark.release
 def test_the_check_of_a_restart_fails_without_recover_and_names_that_cure():
     name = checks.a_restart_from_one_device_converges.__name__
     only = {"workers": [3], "skip": {x.__name__ for x in testing.CHECKS} - {name}}

@@ -1,11 +1,12 @@
 """``--check`` predicts the memory, and a run that does not fit names one that does."""
 
 import re
+from types import SimpleNamespace
 
 import pytest
 
 from bagua_jax._internal.system import target
-from bagua_jax.experiments._step import memory, stepping
+from bagua_jax.experiments._step import memory, program, stepping
 
 FIELDS = {
     "task": "language(window=128, width=32, heads=2, layers=2)",
@@ -58,3 +59,17 @@ def test_replicas_beyond_any_memory_are_refused_before_they_are_made(lab, flags)
     status, _, said = lab.run(*flags, **FIELDS | {"task": task, "batch_size": 1})
     assert status and "its states and gradients need" in said
     assert "Use a smaller model" in said
+
+
+@pytest.mark.quick
+def test_parameters_that_do_not_fit_raise_before_they_are_fetched(monkeypatch):
+    class Unallocated:
+        def block_until_ready(self):
+            raise MemoryError
+
+        def __array__(self, *_, **__):
+            pytest.fail("fetching such an array hangs")
+
+    monkeypatch.setattr(program.seeded, "call", lambda *_: Unallocated())
+    with pytest.raises(MemoryError):
+        program.initial_params(SimpleNamespace(seed=0), SimpleNamespace(init=None))

@@ -37,7 +37,7 @@ from seeds import SEEDS
 
 import bagua_jax
 from bagua_jax import Workers, algorithms, saving
-from bagua_jax._internal.workarounds import propagation
+from bagua_jax._internal.workarounds import propagation, sharded_products
 from bagua_jax.compressors import identity, topk
 from bagua_jax.training import sharding
 from bagua_jax.training._local.arrays.placing import only
@@ -377,6 +377,17 @@ def test_a_product_that_xla_gets_wrong_in_plain_jax(specs, kind, way):
         take = bagua_jax.grad(sharded_loss, workers, exchange=exchange, state=state)
         found, _ = jax.jit(take)(w, x, y)
     assert distance(found, jax.grad(loss_fn)(*arrays)) < 1e-3
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("model", "is_protected"), [(2, True), (1, False)])
+def test_products_on_three_axes_are_protected(model, is_protected, monkeypatch):
+    """With any jax; the test above sees the fault only with an old one."""
+    monkeypatch.setattr(propagation, "CAN_BE_WRONG", True)
+    mesh = mesh_of(AxisType.Auto, data=2, fsdp=2, model=model)
+    safe = sharded_products.protected(lambda x: x @ x, mesh)
+    program = str(jax.make_jaxpr(safe)(jnp.ones((8, 8))))
+    assert program.count("dot_general") == 1 + is_protected
 
 
 @pytest.mark.skipif(not propagation.CAN_BE_WRONG, reason="this XLA is right")

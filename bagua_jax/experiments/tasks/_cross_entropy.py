@@ -18,7 +18,8 @@ def of_tokens(hidden: jax.Array, matrix: jax.Array, targets: jax.Array) -> jax.A
     """Return the loss of each token in nats, [N], in float32 or wider."""
 
     def of_chunk(chunk):
-        return _forward(*chunk, matrix)[0]
+        rows, wanted = chunk
+        return _forward(rows, wanted, matrix)[0]
 
     chunks = _chunked(hidden, targets, matrix)
     return lax.map(of_chunk, chunks).ravel()[: len(targets)]

@@ -11,7 +11,7 @@ No other module makes this choice. It changes no number beyond rounding.
 import contextlib
 import functools
 import math
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -42,7 +42,7 @@ def vmap(
     fn: Callable[..., Any],
     in_axes: Any,
     out_axes: Any,
-    axes: Mapping[Hashable, int],
+    axes: Mapping[Any, int],
     *,
     scope: str = "",
 ) -> Callable[..., Any]:
@@ -68,7 +68,7 @@ def vmap(
 
 
 def vmap_with_kernels(
-    fn: Callable[..., Any], in_axes: Any, out_axes: Any, axes: Mapping[Hashable, int]
+    fn: Callable[..., Any], in_axes: Any, out_axes: Any, axes: Mapping[Any, int]
 ) -> Callable[..., Any]:
     """Map over parts of one worker's batch: only each kernel runs in a loop.
 
@@ -109,7 +109,7 @@ def _mapped(
     fn: Callable[..., Any],
     in_axes: Any,
     out_axes: Any,
-    axes: Mapping[Hashable, int],
+    axes: Mapping[Any, int],
     scope: str,
     *,
     are_workers: bool,

@@ -51,7 +51,7 @@ def steps_of_models(
         return optax.apply_updates(params, updates), state
 
     def step(before: Any, keys: jax.Array) -> Any:
-        params, state = jax.vmap(worker, axis_name=AXIS)(*before, keys)
+        params, state = jax.vmap(worker, axis_name=AXIS)(before[0], before[1], keys)
         outer = mean(select(state))
         has_moved = (outer != mean(select(before[1]))).any()
         is_mean = abs(outer - mean(params)).max() <= _ROUNDING * abs(outer).max()

@@ -374,7 +374,7 @@ MUTATIONS = {
         "from bagua_jax.experiments.tasks.data import Data\n",
         "from bagua_jax.experiments._reports import terminal\n"
         "from bagua_jax.experiments.tasks.data import Data\n",
-        "tests/test_imports.py -k between_the_folders",
+        "tests/test_imports.py -k drawing",
     ),
     # --- the two doors
     "a sum in groups is taken for a whole one": Mutation(

@@ -163,7 +163,7 @@ def was_scored_inside_a_round(run: Facts) -> bool:
     return any(
         may_be_inside(x["step"]) and (x["consensus/distance_sq"] or run["workers"] == 1)
         for x in files.records(run.folder / "metrics.jsonl")
-        if "consensus/distance_sq" in x
+        if "consensus/distance_sq" in x and "step" in x  # `async` of 0.1 has no step
     )
 
 

@@ -27,6 +27,8 @@ __dir__ = __all__.copy  # tab completion shows public names only
 
 # The memory that `Rows.by_element` uses for one block, measured in whole vectors.
 _VECTORS_PER_BLOCK = 4
+# Each round of `centered_clip` is a loop of its own in the compiled program.
+_MOST_ROUNDS = 100
 
 
 class Rows(NamedTuple):
@@ -203,7 +205,8 @@ def trimmed_mean(trim: float = 0.25) -> Aggregator:
         trim: share of workers to remove at each end, rounded down, in [0, 0.5).
 
     Raises:
-        ValueError: if trim is out of range.
+        ValueError: if trim is out of range. Its ``combine`` raises one if a positive
+            trim removes none of three or more workers, since that is the plain mean.
 
     References:
         Yin et al., 2018 (arXiv 1803.01498).
@@ -227,7 +230,16 @@ def trimmed_mean(trim: float = 0.25) -> Aggregator:
         return jnp.mean(jnp.sort(block, axis=0)[count(n) : n - count(n)], axis=0)
 
     def combine(rows):
-        return Rows.of(rows).by_element(block_mean)
+        rows = Rows.of(rows)
+        n = rows.number
+        if trim and n > 2 and not count(n):
+            enough = math.ceil(1e6 / n) / 1e6
+            raise ValueError(
+                f"trimmed_mean: a trim of {trim} removes none of {n} workers, so it is "
+                "the plain mean, and tolerates no faulty one. Use "
+                f"trimmed_mean({enough}), which tolerates one, or median()."
+            )
+        return rows.by_element(block_mean)
 
     return Aggregator(combine, f"trimmed_mean({trim})", count)
 
@@ -243,7 +255,7 @@ def centered_clip(radius: float = 10.0, rounds: int = 3) -> Aggregator:
     Args:
         radius: tau > 0, an absolute distance. Choose about the distance of honest rows
             from their mean.
-        rounds: number of iterations, at least 1; static.
+        rounds: number of iterations, from 1 to 100; static.
 
     Raises:
         ValueError: if an argument is out of range.
@@ -264,10 +276,11 @@ def centered_clip(radius: float = 10.0, rounds: int = 3) -> Aggregator:
         >>> centered_clip(1.0, rounds=1).combine(rows).tolist()
         [2.5]
     """
-    if not radius > 0 or rounds < 1:
+    if not radius > 0 or rounds not in range(1, _MOST_ROUNDS + 1):
         raise ValueError(
-            "centered_clip: radius must be > 0 and rounds an integer >= 1, got "
-            f"{radius!r} and {rounds!r}."
+            "centered_clip: radius must be > 0 and rounds an integer from 1 to "
+            f"{_MOST_ROUNDS}, got {radius!r} and {rounds!r}. To move further from the "
+            "median, raise the radius."
         )
 
     def clipped_move(row, center):

@@ -4,6 +4,7 @@ Each row of the input is one worker's vector.
 """
 
 import functools
+import re
 
 import jax
 import jax.numpy as jnp
@@ -143,3 +144,18 @@ def test_invalid_aggregator_options_are_refused(options, message):
         alg.compressed_mean(compressors.blockwise(), **given)
     with pytest.raises(ValueError, match=r"trim must be in \[0, 0.5\), got 0.5"):
         aggregators.trimmed_mean(0.5)
+
+
+@pytest.mark.parametrize(("trim", "n"), [(0.1, 5), (0.1, 9), (0.25, 3), (0.001, 700)])
+def test_a_trim_that_removes_nobody_is_refused_with_one_that_works(trim, n):
+    rows = jnp.ones((n, 1)).at[0].set(1e9)
+    with pytest.raises(ValueError, match=f"removes none of {n} workers") as refusal:
+        aggregators.trimmed_mean(trim).combine(rows)
+    (cure,) = re.findall(r"Use trimmed_mean\((.*?)\)", str(refusal.value))
+    np.testing.assert_allclose(aggregators.trimmed_mean(float(cure)).combine(rows), 1)
+
+
+@pytest.mark.parametrize("rounds", [0, 2.5, 101, 100_000])
+def test_the_rounds_of_centered_clip_have_a_limit(rounds):
+    with pytest.raises(ValueError, match="rounds an integer from 1 to 100"):
+        aggregators.centered_clip(1, rounds)

@@ -20,7 +20,7 @@ import optax
 
 from bagua_jax._internal import facts, replication
 from bagua_jax._internal.replication import AxisName
-from bagua_jax._internal.workarounds.fusion import no_fuse
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors.numerics import all_finite, is_finite
 
@@ -131,7 +131,7 @@ def _kept_by(flags: Sequence[jax.Array], new: Any, old: Any) -> Any:
     def verdict(axes):
         own = (flag for flag in flags if replication.varying_axes(flag) <= axes)
         # Otherwise each kernel that reads the verdict would combine all flags again.
-        return no_fuse(functools.reduce(jnp.logical_and, own, jnp.array(True)))
+        return stored(functools.reduce(jnp.logical_and, own, jnp.array(True)), on="all")
 
     def select(new, old):
         if not _is_memory(new, old):

@@ -100,7 +100,7 @@ class Rows(NamedTuple):
 
             after = jax.tree.leaves(self.source)[0]
             start = jax.tree.map(
-                lambda x: zeros_after(x.shape, x.dtype, after),
+                lambda x: zeros_after(x.shape, x.dtype, after, on="cpu"),
                 jax.eval_shape(fn, 0, self.like),
             )
             return lax.fori_loop(0, self.number, add, start)
@@ -148,7 +148,7 @@ class Rows(NamedTuple):
             return lax.dynamic_update_slice(out, block(start), (start,))
 
         after = jax.tree.leaves(self.source)[0]
-        start = zeros_after((length,), self.like.dtype, after)
+        start = zeros_after((length,), self.like.dtype, after, on="cpu")
         return lax.fori_loop(0, -(-length // width), write, start)
 
 

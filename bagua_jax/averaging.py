@@ -42,7 +42,7 @@ from bagua_jax import buckets, primitives
 from bagua_jax._internal import checks, link_notes, precision
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.contexts import TraceContext
-from bagua_jax._internal.workarounds.fusion import keep_bitcast
+from bagua_jax._internal.workarounds.fusion import keep_bitcast_on_cpu
 from bagua_jax._internal.worker_weights import is_one
 from bagua_jax._storage import Storage
 from bagua_jax.aggregators import Aggregator, Rows
@@ -313,7 +313,7 @@ class _Exchange:
         payload, codec = encoded(self.compressor, key, corrected, codec)
         if error is not None:
             if is_cast(self.compressor):
-                payload = keep_bitcast(payload)
+                payload = keep_bitcast_on_cpu(payload)
             error = residual(self.compressor, corrected, payload)
         return payload, error, codec
 

@@ -15,9 +15,9 @@ from bagua_jax._internal.replication import AxisName
 from bagua_jax._internal.workarounds.cut_marks import mark
 from bagua_jax._internal.workarounds.fusion import (
     are_buckets_ordered,
-    delay_until,
-    materialize,
+    delay_on_cpu,
     slices,
+    stored,
 )
 from bagua_jax._internal.workarounds.tracing import traced_once
 
@@ -104,7 +104,7 @@ class Layout(NamedTuple):
         group = f"/bucket{bucket}"
         parts = [mark(jnp.ravel(leaves[k]), group) for k in self.buckets[bucket]]
         if jax.tree.leaves(after):
-            parts = delay_until(parts, after)
+            parts = delay_on_cpu(parts, after)
         if join:
             return join(parts)
         if len(parts) == 1:
@@ -114,11 +114,11 @@ class Layout(NamedTuple):
         # XLA's CPU compiler makes fewer kernels if it joins arrays that are already in
         # memory. For large ones the additional pass would cost more.
         if not _are_large([part.size for part in parts]):
-            parts = materialize(parts, is_private=True)
+            parts = stored(parts, on="cpu", is_private=True)
         joined = jnp.concatenate(parts)
         # A part that is joined only with empty ones remains the caller's array.
         is_new = all(part.size < joined.size for part in parts)
-        return mark(materialize(joined, is_private=is_new))
+        return mark(stored(joined, on="cpu", is_private=is_new))
 
     def unpack(self, vectors: Sequence[Any]) -> Any:
         """Split the vectors into leaves: the exact inverse of :meth:`pack`.
@@ -307,7 +307,7 @@ def _split_vector(
         return [vector]
     if _are_large(sizes):
         return [*lax.split(vector, sizes)]
-    vector = materialize(vector, is_private=is_private)
+    vector = stored(vector, on="cpu", is_private=is_private)
     return slices(vector, np.cumsum([0, *sizes[:-1]]).tolist(), sizes)
 
 

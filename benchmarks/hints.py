@@ -32,11 +32,11 @@ Program = tuple[Callable[..., Any], tuple[Any, ...]]
 LARGE = [(512, 513)] * 4
 SMALL = [(64, 65)] * 48
 WITHOUT = {
-    "hide_constants": lambda numbers: [*map(jnp.int32, numbers)],
+    "hide_constants_on_cpu": lambda numbers: [*map(jnp.int32, numbers)],
     "slices": lambda x, starts, sizes: [
         x[..., start : start + size] for start, size in zip(starts, sizes, strict=True)
     ],
-    "zeros_after": lambda shape, dtype, x: vary_like(jnp.zeros(shape, dtype), x),
+    "zeros_after": lambda shape, dtype, x, on: vary_like(jnp.zeros(shape, dtype), x),
 }
 
 
@@ -70,40 +70,40 @@ def mean(make: Callable[..., Any], *args, **options) -> Callable[[], Program]:
 
 FEEDBACK: dict[str, Any] = {"block": None, "error_feedback": "both"}
 HINTS = {
-    "averaging:keep_bitcast": mean(C.cast, "bfloat16"),
-    "buckets:materialize": of("decentralized", SMALL, True),
+    "averaging:keep_bitcast_on_cpu": mean(C.cast, "bfloat16"),
+    "buckets:stored": of("decentralized", SMALL, True),
     "buckets:slices": of("bytegrad", SMALL, block=None),
     "primitives._bundles:slices": of("bytegrad", SMALL),
-    "buckets:delay_until": of("bytegrad", LARGE * 2, block=None),
-    "primitives.gossip:no_fuse": of("low_precision_decentralized", SMALL[:8], True),
-    "primitives.scatter_reduce:materialize": of("bytegrad", **FEEDBACK),
+    "buckets:delay_on_cpu": of("bytegrad", LARGE * 2, block=None),
+    "primitives.gossip:stored": of("low_precision_decentralized", SMALL[:8], True),
+    "primitives.scatter_reduce:stored": of("bytegrad", **FEEDBACK),
     "primitives.scatter_reduce:zeros_after": mean(C.sign, plan="ring"),
     "primitives.shards:zeros_after": of("bytegrad", **FEEDBACK),
-    "primitives.payloads:materialize": mean(
+    "primitives.payloads:stored": mean(
         C.minmax_uint8, plan="all_gather", is_simulated=True
     ),
     "primitives._gathered:zeros_after": mean(C.sign, plan="all_gather"),
-    "compressors.blockwise:materialize": of("bytegrad", block=100),
-    "compressors.blockwise:materialize_together": of("bytegrad"),
-    "compressors._decoders:materialize": of("bytegrad"),
-    "primitives._gathered:no_fuse": mean(
+    "compressors.blockwise:stored": of("bytegrad", block=100),
+    "compressors.blockwise:stored_together_on_cpu": of("bytegrad"),
+    "compressors._decoders:stored": of("bytegrad"),
+    "primitives._gathered:stored": mean(
         C.cast, "bfloat16", plan="all_gather", is_simulated=True
     ),
-    "compressors.numerics:materialize": mean(C.blockwise, 4, 100),
-    "compressors.packing:hide_constants": mean(
+    "compressors.numerics:stored": mean(C.blockwise, 4, 100),
+    "compressors.packing:hide_constants_on_cpu": mean(
         C.sign, plan="all_gather", is_simulated=True
     ),
-    "compressors.selection:no_fuse": mean(C.topk, 0.01),
+    "compressors.selection:stored": mean(C.topk, 0.01),
     "compressors._sparse:zeros_after": lambda: update(
         "ef21", LARGE * 2, compressor=C.randk(0.01, scaled=False)
     ),
     "compressors.topk:zeros_after": mean(C.dct_topk),
     "algorithms._cosine_exchange:zeros_after": of("demo", learning_rate=0.1),
-    "algorithms.powersgd:delay_until": of("powersgd", LARGE * 2),
-    "algorithms.powersgd:materialize": of("powersgd"),
-    "algorithms._one_copy:delay_until": of("low_precision_decentralized", LARGE * 2),
+    "algorithms.powersgd:delay_on_cpu": of("powersgd", LARGE * 2),
+    "algorithms.powersgd:stored": of("powersgd"),
+    "algorithms._one_copy:delay_on_cpu": of("low_precision_decentralized", LARGE * 2),
     "algorithms.cocktail_sgd:zeros_after": of("cocktail_sgd"),
-    "_internal.workarounds.products:materialize": mean(C.powersgd, 2),
+    "_internal.workarounds.products:stored": mean(C.powersgd, 2),
 }
 
 

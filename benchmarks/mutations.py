@@ -243,8 +243,8 @@ MUTATIONS = {
     "correction with the wrong sign": Mutation(
         "d2 subtracts the last difference",
         "bagua_jax/algorithms/d2.py",
-        "sent = no_fuse(psi + c)",
-        "sent = no_fuse(psi - c)",
+        "sent = stored(psi + c",
+        "sent = stored(psi - c",
         f"{_ALGORITHMS}/test_equations.py -k d2",
     ),
     "trackers keep their last gradient": Mutation(

@@ -142,7 +142,7 @@ def _mean_in_a_loop(
         return [*map(add_entries, sums, (places, places), terms)]
 
     kinds = jax.eval_shape(entries, jnp.int32(0))[1].dtype, index_dtype(n + 1)
-    zeros = [zeros_after((size,), kind, messages) for kind in kinds]
+    zeros = [zeros_after((size,), kind, messages, on="cpu") for kind in kinds]
     total, senders = lax.fori_loop(0, n, add, zeros)
     if everyones is None:
         return total / jnp.maximum(senders, 1).astype(total.dtype)

@@ -20,7 +20,7 @@ from bagua_jax import branches, resizing
 from bagua_jax._internal import checks, extra_args, precision, replication, structures
 from bagua_jax._internal.replication import AxisName
 from bagua_jax._internal.workarounds import mapped_branches
-from bagua_jax._internal.workarounds.fusion import delay_until, no_fuse
+from bagua_jax._internal.workarounds.fusion import delay_on_cpu, stored
 from bagua_jax.algorithms import _client
 from bagua_jax.primitives import _owned
 from bagua_jax.topologies import MixingStep, Topology
@@ -176,7 +176,7 @@ def _picked(slots: jax.Array, *trees: Any) -> tuple:
     """
     picked = [[]]
     for leaves in zip(*map(jax.tree.leaves, trees), strict=True):
-        choices = no_fuse(delay_until(leaves, picked[-1]))
+        choices = stored(delay_on_cpu(leaves, picked[-1]), on="all")
         picked.append([jax.lax.select_n(k, *choices) for k in slots])
     structure = jax.tree.structure(trees[0])
     return tuple(map(structure.unflatten, zip(*picked[1:], strict=True)))

@@ -165,7 +165,7 @@ def cocktail_sgd(
                 owner_error = owner_error.at[mask.places].set(new_errors.owner)
             else:
                 owner_error = shard.put(mask.set(owner_error, new_errors.owner))
-            move = mask.set(zeros_after(delta.shape, delta.dtype, move), move)
+            move = mask.set(zeros_after(delta.shape, delta.dtype, move, on="cpu"), move)
             move = shard.gather(move)
             error = shard.put(mask.set(delta, new_errors.worker), error)
             return move, error, owner_error

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
-from bagua_jax._internal.workarounds.fusion import no_fuse
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax.algorithms import precision, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -94,7 +94,7 @@ def exact_diffusion(
 
     def gossip(psi, c):
         """Return x' = psi + c', with c' = c + (W - I)(psi + c) / 2."""
-        phi = no_fuse(psi + c)  # the same bits here and in the message
+        phi = stored(psi + c, on="all")  # the same bits here and in the message
         c = c + 0.5 * primitives.pull(phi, c / 0.5, graph(), axis_name=axis_name)
         return psi + c, c
 

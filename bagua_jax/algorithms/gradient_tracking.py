@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
-from bagua_jax._internal.workarounds.fusion import no_fuse
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax.algorithms import precision, rates, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -108,7 +108,9 @@ def gradient_tracking(
     def step(updates, state, params, plan):
         primitives.require_local(updates, axis_name, caller)
         # The correction is as large as a gradient, while y vanishes at the optimum.
-        (descent,) = plan.map(lambda g: (no_fuse(-g),), precision.wide(updates))
+        (descent,) = plan.map(
+            lambda g: (stored(-g, on="all"),), precision.wide(updates)
+        )
         y = jax.tree.map(precision.join, state.correction, descent, state.residual)
         move = optax.tree.scale(jnp.negative(rates.at(learning_rate, state.count)), y)
         both = (weights.adapt(params, move, axis_name), y)

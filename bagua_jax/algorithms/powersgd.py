@@ -12,7 +12,7 @@ import optax
 from bagua_jax import branches, primitives, resizing, stacking
 from bagua_jax._internal import checks, warning
 from bagua_jax._internal.workarounds.decompositions import qr
-from bagua_jax._internal.workarounds.fusion import delay_until, materialize
+from bagua_jax._internal.workarounds.fusion import delay_on_cpu, stored
 from bagua_jax._internal.workarounds.products import (
     low_rank_product,
     matmul,
@@ -328,7 +328,7 @@ class _Stacks:
 
 def _stored(stacks: list[jax.Array]) -> list[jax.Array]:
     """Let a CPU compute new matrices once, in place of their inputs."""
-    return [materialize(stack, is_private=True) for stack in stacks]
+    return [stored(stack, on="cpu", is_private=True) for stack in stacks]
 
 
 def _products(lefts: list[jax.Array], rights: list[jax.Array]) -> list[jax.Array]:
@@ -336,7 +336,7 @@ def _products(lefts: list[jax.Array], rights: list[jax.Array]) -> list[jax.Array
     products: list[jax.Array] = []
     for left, right in zip(lefts, rights, strict=True):
         if earlier := products[-2:-1]:
-            left = delay_until(left, earlier)
+            left = delay_on_cpu(left, earlier)
         products.append(low_rank_product(left, right))
     return products
 

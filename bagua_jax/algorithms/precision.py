@@ -6,7 +6,7 @@ Gradients and parameters may have 16 bits, which lose the small terms of a memor
 import jax
 
 from bagua_jax._internal.precision import copy, wide, wide_dtype, zeros
-from bagua_jax._internal.workarounds.fusion import no_fuse
+from bagua_jax._internal.workarounds.fusion import stored
 
 __all__ = ["copy", "join", "split", "wide", "wide_dtype", "zeros"]
 
@@ -27,7 +27,7 @@ def split(b: jax.Array, correction: jax.Array) -> tuple[jax.Array, ...]:
         True
     """
     # XLA could compute them once for each result, and round each copy differently.
-    b, correction = no_fuse((b, correction))
+    b, correction = stored((b, correction), on="all")
     a = b + correction
     return a, b, correction - (a - b)
 

@@ -12,7 +12,7 @@ import jax
 import numpy as np
 from jax import lax
 
-from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax.compressors.base import Compressor, Payload
 from bagua_jax.compressors.numerics import joined
 
@@ -36,8 +36,9 @@ class InBlocks:
     @staticmethod
     def vector(blocks: jax.Array, like: Any) -> jax.Array:
         """Store decoded blocks, or a sum of such, and return them as a vector."""
-        stored = materialize(blocks, is_private=True) if len(blocks) > 1 else blocks
-        return joined(stored, math.prod(like.shape))
+        if len(blocks) > 1:
+            blocks = stored(blocks, on="cpu", is_private=True)
+        return joined(blocks, math.prod(like.shape))
 
 
 @dataclasses.dataclass(frozen=True)

@@ -8,7 +8,7 @@ from typing import Any
 import jax
 
 from bagua_jax._internal.arguments import require
-from bagua_jax._internal.workarounds.fusion import materialize, zeros_after
+from bagua_jax._internal.workarounds.fusion import stored, zeros_after
 from bagua_jax.compressors.base import Compressor, Payload
 
 
@@ -26,7 +26,7 @@ class Scatter:
     def __call__(self, payload: Payload, like: Any) -> jax.Array:
         """Return the whole vector."""
         places, values = self.entries(payload, like)
-        zeros = zeros_after((math.prod(like.shape),), values.dtype, values)
+        zeros = zeros_after((math.prod(like.shape),), values.dtype, values, on="cpu")
         full = zeros.at[places].set(values, mode="drop", unique_indices=True)
         return full.astype(like.dtype)
 
@@ -60,4 +60,4 @@ def residual(compressor: Compressor, x: jax.Array, payload: Payload) -> jax.Arra
         return x - compressor.decompress(payload, x)
     places, values = compressor.decompress.entries(payload, x)
     # Values are rounded before they are subtracted, as receivers see them.
-    return add_entries(x, places, -materialize(values))
+    return add_entries(x, places, -stored(values, on="cpu"))

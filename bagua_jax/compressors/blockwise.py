@@ -12,7 +12,7 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from bagua_jax._internal.arguments import require, require_choice, require_integer
-from bagua_jax._internal.workarounds.fusion import materialize, materialize_together
+from bagua_jax._internal.workarounds.fusion import stored, stored_together_on_cpu
 from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors._decoders import InBlocks
 from bagua_jax.compressors.base import (
@@ -99,7 +99,7 @@ def _anchored(low: jax.Array, high: jax.Array, top: int) -> _Anchored:
     )
     down, up = (jnp.where(s < _TINY, _TINY, s) for s in steps)
     # A CPU vectorizes the kernel of the elements only if it need not compute the grid.
-    return _Anchored(*materialize_together([anchor, code, down, up]))
+    return _Anchored(*stored_together_on_cpu([anchor, code, down, up]))
 
 
 def _anchored_codes(
@@ -182,7 +182,7 @@ class _Quantizer:
         count = math.prod(like.shape)
         codes = as_rows(unpack(payload.codes, self.max_code + 1, count), self.block)
         if codes.size > count:  # a CPU would not vectorize the padding with the decoder
-            codes = materialize(codes, is_private=True)
+            codes = stored(codes, on="cpu", is_private=True)
         return self.decode(codes, payload.ranges, like.dtype)
 
 

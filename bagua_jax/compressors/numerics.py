@@ -18,7 +18,7 @@ from jax import lax
 from jax.typing import DTypeLike
 
 from bagua_jax._internal.workarounds import rounding
-from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax._internal.workarounds.tracing import traced_once
 
 __all__ = [
@@ -244,7 +244,7 @@ def joined(rows: jax.Array, count: int) -> jax.Array:
     # Rows of a narrow dtype hold quantized values. Write them to memory first, because
     # computing them is slower if XLA fuses it with the operations that follow.
     if rows.shape[0] > 1 and rows.dtype.itemsize < 4:
-        rows = materialize(rows)
+        rows = stored(rows, on="cpu")
     return rows.reshape(-1)[:count]
 
 

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from bagua_jax._internal.workarounds.fusion import hide_constants
+from bagua_jax._internal.workarounds.fusion import hide_constants_on_cpu
 from bagua_jax._internal.workarounds.tracing import traced_once
 
 __all__ = [
@@ -140,7 +140,7 @@ def unpack(packed: jax.Array, alphabet: int, count: int) -> jax.Array:
         # divisions, which would be slow with hidden constants.
         places = range(per_byte)
         if radix & (radix - 1) == 0:
-            places = hide_constants(places)
+            places = hide_constants_on_cpu(places)
         digits = [
             _extract_digit(field[: count - i * size], radix, at)
             for i, at in enumerate(places)

@@ -8,7 +8,7 @@ import numpy as np
 from jax import lax
 
 from bagua_jax._internal.replication import vary_like
-from bagua_jax._internal.workarounds.fusion import no_fuse
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors import _short_draws
 from bagua_jax.compressors.numerics import hashed, magnitude_bits
@@ -145,7 +145,7 @@ def _kth_largest(x: jax.Array, k: int) -> jax.Array:
         rows = _count_and_select(_abs_as_int(x[:end]).reshape(-1, width).max(1), k)
         # Without the barrier, XLA computes each index again for every element of its
         # row.
-        candidates = x[:end].reshape(-1, width)[no_fuse(rows)]
+        candidates = x[:end].reshape(-1, width)[stored(rows, on="all")]
         x = jnp.concatenate([candidates.reshape(-1), x[end:]])
     return _radix_select(x, k)
 

@@ -63,7 +63,7 @@ def largest_of_rows(
 
 def rows_of_sparse(payload: SparsePayload, rows: int, width: int) -> jax.Array:
     """Scatter the elements into [rows, width] of zeros."""
-    full = zeros_after((rows * width,), payload.values.dtype, payload.values)
+    full = zeros_after((rows * width,), payload.values.dtype, payload.values, on="cpu")
     full = full.at[places_of_sparse(payload, rows, width)].set(
         payload.values, mode="promise_in_bounds", unique_indices=True
     )

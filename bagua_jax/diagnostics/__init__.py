@@ -9,7 +9,7 @@ import optax
 from jax import lax
 
 from bagua_jax import buckets, primitives
-from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax.compressors import Compressor
 from bagua_jax.compressors._sending import as_sent
 from bagua_jax.compressors.numerics import largest_magnitude
@@ -192,7 +192,7 @@ def compression_error(
     payload, _ = as_sent(compressor, key, x, compressor.init(x))
     # A CPU, too, drops a cast to 16 bits and back, if only a long sum reads the result.
     payload = jax.tree.map(
-        lambda a: materialize(a) if getattr(a, "itemsize", 0) == 2 else a, payload
+        lambda a: stored(a, on="cpu") if getattr(a, "itemsize", 0) == 2 else a, payload
     )
     wide = x.astype(jnp.promote_types(x.dtype, jnp.float32))
     decoded = compressor.decompress(payload, x).astype(wide.dtype)

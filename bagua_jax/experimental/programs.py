@@ -22,7 +22,7 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax._internal.checks import require_at_least
 from bagua_jax._internal.jaxprs import as_traced, called
 from bagua_jax._internal.replication import varying_axes
-from bagua_jax._internal.workarounds.fusion import in_place
+from bagua_jax._internal.workarounds.fusion import in_place_on_cpu
 from bagua_jax.experimental._grouping import Group, group_operations
 from bagua_jax.experimental._operations import FlatStep, TracedStep, condition_of
 from bagua_jax.training._per_worker import meshes
@@ -352,7 +352,7 @@ class _Planner:
 
         def program(*values):
             env = {
-                v: x[0] if is_scalar(v) else in_place(x)
+                v: x[0] if is_scalar(v) else in_place_on_cpu(x)
                 for v, x in zip(reads, values, strict=True)
             }
             for k in group.operations:
@@ -360,7 +360,9 @@ class _Planner:
                 inputs = [env[v] if isinstance(v, int) else v.val for v in op.reads]
                 made = _run_equation(op.equation, inputs, self._message_bytes)
                 env.update(zip(op.makes, made, strict=True))
-            return [env[v][None] if is_scalar(v) else in_place(env[v]) for v in makes]
+            return [
+                env[v][None] if is_scalar(v) else in_place_on_cpu(env[v]) for v in makes
+            ]
 
         mapped = jax.shard_map(
             program,

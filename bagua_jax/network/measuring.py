@@ -8,7 +8,7 @@ import jax
 import numpy as np
 
 from bagua_jax import processes
-from bagua_jax._internal.workarounds.fusion import no_fuse
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax.compressors import Compressor
 from bagua_jax.network.calibration import Timing, swaps
 from bagua_jax.network.collectives import BOTH_WAYS
@@ -187,7 +187,8 @@ def time_codecs(
             if codec is None:
                 return x + 1
             payload, _ = codec.compress(jax.random.key(1), x, codec.init(x))
-            return codec.decompress(jax.tree.map(no_fuse, payload), x)
+            payload = jax.tree.map(lambda leaf: stored(leaf, on="all"), payload)
+            return codec.decompress(payload, x)
 
         return workers.spmd(encode_and_decode, in_specs=workers.spec)
 

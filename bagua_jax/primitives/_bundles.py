@@ -17,7 +17,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from bagua_jax._internal.precision import wide_dtype
-from bagua_jax._internal.workarounds.fusion import materialize, slices
+from bagua_jax._internal.workarounds.fusion import slices, stored
 from bagua_jax.compressors import Compressor, identity, packing
 from bagua_jax.compressors._decoders import InBlocks
 from bagua_jax.compressors.blockwise import BlockwisePayload, _Quantizer
@@ -179,7 +179,7 @@ def _without_filling(
         ]
         codes = lax.concatenate(blocks, 0).reshape(-1, block)
         if codes.size > sent.size:  # as in the quantizer's own ``blocks``
-            codes = materialize(codes, is_private=True)
+            codes = stored(codes, on="cpu", is_private=True)
         return quantizer.decode(codes, payload.ranges, like.dtype)
 
     return compressor._replace(compress=compress, decompress=InBlocks(decode))

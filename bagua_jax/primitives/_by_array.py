@@ -11,7 +11,7 @@ from jax import lax
 
 from bagua_jax._internal.replication import AxisName, axis_names, axis_size, peer_axis
 from bagua_jax._internal.workarounds.cut_marks import mark
-from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax.buckets import Layout
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _bundles, _encoding, _parts
@@ -169,6 +169,9 @@ def _exchange(tables: list[jax.Array], form: _Form) -> list[jax.Array]:
     gathered = _gather_parts(list(map(encode, codecs, means)), like, form.axes)
     decoded = map(_parts.decode, codecs, gathered, parts)
     return [
-        narrow(materialize(mark(x), is_private=codec is not _bundles.EXACT), form.dtype)
+        narrow(
+            stored(mark(x), on="cpu", is_private=codec is not _bundles.EXACT),
+            form.dtype,
+        )
         for codec, x in zip(codecs, decoded, strict=True)
     ]

@@ -17,7 +17,7 @@ from bagua_jax._internal.replication import (
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.fusion import (
     are_buckets_ordered,
-    no_fuse,
+    stored,
     zeros_after,
 )
 from bagua_jax._internal.worker_weights import is_one, of_worker, times_weight
@@ -60,7 +60,9 @@ def gathered_mean(
                 compressor.decompress(payload, like), of_worker(weights, sender)
             )
 
-        return lax.fori_loop(0, n, add, zeros_after(like.shape, like.dtype, messages))
+        return lax.fori_loop(
+            0, n, add, zeros_after(like.shape, like.dtype, messages, on="cpu")
+        )
 
     def together(messages):
         if not isinstance(scatter, Scatter):
@@ -73,7 +75,7 @@ def gathered_mean(
     if is_cast(compressor) and n <= _parts.MAX_UNROLLED:
         part = jax.ShapeDtypeStruct(like.shape, like.dtype)
         mean = _parts.mean(compressor, gather(payload)[0], part, weights)
-        return mean if n <= MAX_READ_DIRECTLY else no_fuse(mean)
+        return mean if n <= MAX_READ_DIRECTLY else stored(mean, on="all")
     if loops or (compressor.add is not None and not isinstance(scatter, Scatter)):
         return one_by_one(*gather(payload)) / n
     if isinstance(scatter, Scatter) and may_gather_in_pieces(axis_name):

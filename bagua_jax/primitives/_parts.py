@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.typing import ArrayLike
 
-from bagua_jax._internal.workarounds.fusion import keep_apart, zeros_after
+from bagua_jax._internal.workarounds.fusion import stored, zeros_after
 from bagua_jax._internal.worker_weights import of_worker, times_weight
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.compressors._decoders import InBlocks, is_cast
@@ -49,7 +49,7 @@ def unsent(compressor: Compressor, parts: jax.Array, payloads: Payload) -> jax.A
     if not isinstance(compressor.decompress, Scatter) or part.size < _MIN_SPARSE:
         return parts - decode(compressor, payloads, part).reshape(parts.shape)
     # A scatter that reads its values from the parts would work on a copy of them.
-    payloads = keep_apart(payloads)
+    payloads = stored(payloads, on="gpu")
     subtract = jax.vmap(functools.partial(residual, compressor))
     return subtract(parts.reshape(-1, part.size), payloads).reshape(parts.shape)
 
@@ -72,7 +72,7 @@ def mean(
         def add(total, entries):
             return add_entries(total, *entries), None
 
-        zeros = zeros_after(part.shape, part.dtype, values)
+        zeros = zeros_after(part.shape, part.dtype, values, on="cpu")
         return lax.scan(add, zeros, (places, values))[0]
 
     if prefers_loop(n, part.size, part.dtype):

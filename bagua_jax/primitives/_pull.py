@@ -9,7 +9,7 @@ from bagua_jax._internal.replication import (
     peer_axis,
     worker_local,
 )
-from bagua_jax._internal.workarounds.fusion import no_fuse
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax.primitives import _mixing, collectives, gossip
 from bagua_jax.primitives.shards import pad
 from bagua_jax.topologies import Topology
@@ -53,7 +53,9 @@ def pull(
     rows = collectives.all_to_all(shards, local)  # one shard, from every device
     offsets = rows - rows[:1]
     mean_offset = offsets.mean(0)
-    node_mean = no_fuse(rows[0] + mean_offset)  # the same bits here and in the message
+    node_mean = stored(
+        rows[0] + mean_offset, on="all"
+    )  # the same bits here and in the message
     changes = (mean_offset + between_peers(node_mean))[None] - offsets
     returned = collectives.all_to_all(changes, local)
     return worker_local(returned.ravel()[: len(x)], axis_name)

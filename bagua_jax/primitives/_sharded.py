@@ -18,7 +18,7 @@ from jax import lax
 from bagua_jax._internal import complex_pairs
 from bagua_jax._internal.replication import axis_size
 from bagua_jax._internal.workarounds import ties
-from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax._internal.workarounds.tracing import inline
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _bundles, _parts, _two_workers, collectives
@@ -190,7 +190,7 @@ def _rounded(table: jax.Array, bundle: Bundle) -> jax.Array:
     def at_once(table):  # an accelerator would keep the sums instead of their codes
         blocks = table.astype(jnp.float32).reshape(len(table), -1, bundle.block)
         values = jax.vmap(quantizer.round)(blocks).astype(wide_dtype(table))
-        return materialize(values, is_private=True).reshape(table.shape)
+        return stored(values, on="cpu", is_private=True).reshape(table.shape)
 
     return lax.platform_dependent(table, cpu=at_once, default=by_codes)
 

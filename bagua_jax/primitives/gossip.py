@@ -19,7 +19,7 @@ from bagua_jax._internal.replication import (
     worker_local,
 )
 from bagua_jax._internal.workarounds import rounding
-from bagua_jax._internal.workarounds.fusion import compile_separately, no_fuse
+from bagua_jax._internal.workarounds.fusion import compile_separately_on_cpu, stored
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _mixing, collectives
 from bagua_jax.primitives._encoding import encoded
@@ -239,7 +239,7 @@ def exchange_compressed(
     payload, _ = encoded(compressor, own, x)
     if is_simulated(axis_name):
         # In simulation each vector is decoded once, instead of by each neighbour.
-        decoded = no_fuse(compressor.decompress(payload, x))
+        decoded = stored(compressor.decompress(payload, x), on="all")
         rows = [decoded, *neighbours(decoded, mixing, axis_name=axis_name)]
         return tuple(rows if onto is None else map(jnp.add, onto, rows))
     like = jax.eval_shape(lambda p: p, payload)
@@ -255,7 +255,7 @@ def exchange_compressed(
         rows = [decode(message) for message in messages]
     else:
         rows = [
-            compile_separately(decode, *pair)
+            compile_separately_on_cpu(decode, *pair)
             for pair in zip(messages, onto, strict=True)
         ]
     n = len(mixing.self_weights)

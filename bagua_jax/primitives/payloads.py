@@ -10,7 +10,7 @@ from jax import lax
 
 from bagua_jax._internal import precision
 from bagua_jax._internal.replication import AxisName, axis_names, axis_size, peer_axis
-from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.primitives.collectives import all_gather
 from bagua_jax.primitives.shards import take_part
@@ -94,7 +94,9 @@ def gather_messages(
 
     def unpack_one(messages, sender):
         return row_of(
-            unpack(materialize(lax.dynamic_slice_in_dim(messages, sender, 1)), like)
+            unpack(
+                stored(lax.dynamic_slice_in_dim(messages, sender, 1), on="cpu"), like
+            )
         )
 
     return _all_gather_message(pack(as_row(payload))[0], axis_name), unpack_one

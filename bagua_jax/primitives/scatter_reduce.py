@@ -19,7 +19,7 @@ from bagua_jax._internal.replication import (
     worker_key,
 )
 from bagua_jax._internal.workarounds.cut_marks import mark
-from bagua_jax._internal.workarounds.fusion import keep_apart, materialize, zeros_after
+from bagua_jax._internal.workarounds.fusion import stored, zeros_after
 from bagua_jax._internal.worker_weights import is_one, of_worker, times_weight
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.primitives import _owned, _parts
@@ -178,14 +178,14 @@ def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1
     payload = _encode_rows(compressor, corrected.reshape(n, length), to_owners)
     if errors.worker is not None:
         unsent = _parts.unsent(compressor, corrected.reshape(n, length), payload)
-        errors = errors._replace(worker=materialize(unsent).reshape(-1)[:total])
-        payload = keep_apart(payload)
+        errors = errors._replace(worker=stored(unsent, on="cpu").reshape(-1)[:total])
+        payload = stored(payload, on="gpu")
 
     gathered, owner = _through_owners(
         payload, compressor, errors.owner, x, axis_name, to_all, weight
     )
     decoded = mark(_parts.decode(compressor, gathered, part))
-    decoded = materialize(decoded, is_private=True)
+    decoded = stored(decoded, on="cpu", is_private=True)
     return decoded.reshape(-1, n * length)[:, :total], errors._replace(owner=owner)
 
 
@@ -229,7 +229,7 @@ def _through_owners(
         mean += error if is_part else take_part(error, index, length, n, padding)
     mean = mark(zero_padding(mean, index, n, total, padding))
     if error is None:  # otherwise its two stored forms would round differently
-        mean = materialize(mean, is_private=n > 1)
+        mean = stored(mean, on="cpu", is_private=n > 1)
     payload = _encode_rows(compressor, mean[None], key)
     if error is not None:
         unsent = _parts.unsent(compressor, mean, payload)
@@ -237,7 +237,7 @@ def _through_owners(
             error = restore_padding(unsent, index, n, total, padding)
         else:
             error = put_part(unsent, index, total, n)
-        payload = keep_apart(payload)
+        payload = stored(payload, on="gpu")
     return _gather_parts(payload, like, axis_name), error
 
 
@@ -350,7 +350,11 @@ def ring_mean(
             message = permute(pack(as_row(payload)), axis, to_next)
         return add_own(hop, row_of(unpack(message, payload)), unsent)
 
-    unsent = None if error is None else zeros_after((n, length), value.dtype, value)
+    unsent = (
+        None
+        if error is None
+        else zeros_after((n, length), value.dtype, value, on="cpu")
+    )
     carry = add_own(0, None, unsent)
     if n <= _parts.MAX_UNROLLED:
         for hop in range(1, n):
@@ -359,7 +363,7 @@ def ring_mean(
         carry = lax.fori_loop(1, n, run_hop, carry)
     payload, unsent = carry
     gathered = _gather_parts(as_row(payload), payload, axis_name)
-    decoded = materialize(mark(jax.vmap(decode)(gathered)))
+    decoded = stored(mark(jax.vmap(decode)(gathered)), on="cpu")
     mean = decoded.reshape(-1, n * length)[:, :total].reshape(-1)[: x.shape[0]]
     if unsent is not None:
         error = shard.put(unsent.reshape(-1)[:total], error)

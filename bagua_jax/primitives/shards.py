@@ -127,7 +127,7 @@ def put_part(part: jax.Array, index: jax.Array, total: int, n: int) -> jax.Array
     """Scatter part ``index`` of n parts into a vector of ``total`` zeros."""
 
     def written(part, index):
-        parts = zeros_after((n, *part.shape), part.dtype, part)
+        parts = zeros_after((n, *part.shape), part.dtype, part, on="cpu")
         return lax.dynamic_update_index_in_dim(parts, part, index, 0)
 
     def selected(part, index):  # a GPU would write the zeros early, and copy them

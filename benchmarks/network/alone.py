@@ -258,18 +258,18 @@ def _copy(primitive: Any) -> Callable:
     """Return a function that copies a collective's operands into its result shape."""
     import jax.numpy as jnp
 
-    from bagua_jax._internal.workarounds.fusion import no_fuse
+    from bagua_jax._internal.workarounds.fusion import stored
 
     def copies(*operands, **params):
         size = params.get("axis_size", 1)
         if primitive.name.startswith("all_gather"):
             at, tiled = params["all_gather_dimension"], params["tiled"]
             join = jnp.concatenate if tiled else jnp.stack
-            return [no_fuse(join([x] * size, at)) for x in operands]
+            return [stored(join([x] * size, at), on="all") for x in operands]
         if primitive.name == "reduce_scatter":
             at, tiled = params["scatter_dimension"], params["tiled"]
             rows = [jnp.split(x, size, at)[0] for x in operands]
-            return [no_fuse(x if tiled else x.squeeze(at)) for x in rows]
-        return [no_fuse(x) for x in operands]
+            return [stored(x if tiled else x.squeeze(at), on="all") for x in rows]
+        return [stored(x, on="all") for x in operands]
 
     return copies

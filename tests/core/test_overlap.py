@@ -201,7 +201,7 @@ def test_a_nan_on_one_worker_reaches_all_parameters():
     assert all(np.isnan(leaf).all() for leaf in jax.tree.leaves(new))
 
 
-def test_delay_until_keeps_its_input_for_any_token():
+def test_delay_on_cpu_keeps_its_input_for_any_token():
     patterns = [0, 1, 0x80000000, 0xFFFFFFFF, 0xFFFFFFFE, 0x7F800000, 0x7FC00000]
     patterns += [0xFF800000, 0x7FABCDEF, 0x7F7FFFFF, 0x3F800000]
     bits = np.array(patterns, np.uint32)

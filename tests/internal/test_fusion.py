@@ -6,7 +6,11 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from bagua_jax._internal.workarounds.fusion import delay_until, in_place, zeros_after
+from bagua_jax._internal.workarounds.fusion import (
+    delay_on_cpu,
+    in_place_on_cpu,
+    zeros_after,
+)
 from bagua_jax.compressors import blockwise, qsgd, sign, topk
 
 
@@ -17,7 +21,7 @@ def test_a_donated_array_is_written_over_without_a_copy():
     """
 
     def step(x, gradient):
-        return in_place((in_place(x)[0] + 2 * gradient)[None])
+        return in_place_on_cpu((in_place_on_cpu(x)[0] + 2 * gradient)[None])
 
     x = jnp.ones((1, 300, 300))
     compiled = jax.jit(step, donate_argnums=0).lower(x, x[0]).compile()
@@ -39,12 +43,12 @@ def test_codecs_outside_of_jit_are_compiled_once(codec):
         around()
 
 
-def test_delay_until_and_zeros_after_are_compiled_once_outside_of_jit():
+def test_delay_on_cpu_and_zeros_after_are_compiled_once_outside_of_jit():
     after = {"a": jnp.ones(3)}
 
     def wait():
-        return delay_until(jnp.ones(4), after), zeros_after(
-            (5,), "bfloat16", after["a"]
+        return delay_on_cpu(jnp.ones(4), after), zeros_after(
+            (5,), "bfloat16", after["a"], on="cpu"
         )
 
     wait()

@@ -26,7 +26,7 @@ VECTORS = np.random.default_rng(0).standard_normal((4, 72, 64), np.float32)
 def without_barriers():
     jax.clear_caches()
     with mock.patch.multiple(
-        rounding, keep_apart=lambda x: x, to_bfloat16=lambda x: x.astype(jnp.bfloat16)
+        rounding, stored=lambda x, on: x, to_bfloat16=lambda x: x.astype(jnp.bfloat16)
     ):
         yield
     jax.clear_caches()

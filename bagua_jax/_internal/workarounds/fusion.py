@@ -1,5 +1,8 @@
 """Barriers and hints that stop XLA from fusing or constant-folding.
 
+Each hint names its platform, in its argument ``on`` or at the end of its name. Every
+accelerator gets the hints for ``"gpu"``, which were chosen from programs for H100s.
+
 XLA's GPU compiler respects ``lax.optimization_barrier``, and so does the CPU compiler
 of jax 0.12. That of jax 0.10 removes barriers before it fuses. Neither CPU compiler
 fuses across a call that is marked as not inlineable.
@@ -12,7 +15,7 @@ names, XLA may let it overwrite one while it reads other elements of the second;
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
@@ -26,22 +29,20 @@ from bagua_jax._internal.workarounds.tracing import traced_once
 
 __all__ = [
     "are_buckets_ordered",
-    "compile_separately",
-    "delay_until",
-    "hide_constants",
-    "in_place",
-    "keep_apart",
-    "keep_bitcast",
-    "materialize",
-    "materialize_together",
-    "no_fuse",
+    "compile_separately_on_cpu",
+    "delay_on_cpu",
+    "hide_constants_on_cpu",
+    "in_place_on_cpu",
+    "keep_bitcast_on_cpu",
     "slices",
+    "stored",
+    "stored_together_on_cpu",
     "unordered_buckets",
     "zeros_after",
 ]
 
-# `in_place` skips arrays with fewer elements, because copying them is faster than an
-# extra call.
+# `in_place_on_cpu` skips arrays with fewer elements, because copying them is faster
+# than an extra call.
 _LARGE_SIZE = 2**16
 _BUCKETS_ORDERED = jax.make_user_context(True)
 
@@ -63,38 +64,34 @@ def are_buckets_ordered() -> bool:
 
 
 @traced_once
-def no_fuse(x: Any) -> Any:
-    """Prevent XLA from fusing the computation of arrays into their consumers.
+def stored(
+    x: Any, *, on: Literal["cpu", "gpu", "all"], is_private: bool = False
+) -> Any:
+    """Compute arrays into memory before their consumers run.
 
-    Otherwise XLA compiles the decoding of a message again for each leaf that reads it.
-
-    Args:
-        x: any arrays. On CPU, those that are in memory already are copied.
-    """
-    return lax.platform_dependent(x, cpu=_stored, default=lax.optimization_barrier)
-
-
-@traced_once
-def materialize(x: Any, *, is_private: bool = False) -> Any:
-    """Compute arrays into memory before their consumers run; on CPU only.
-
-    If parts are concatenated and then split differently, XLA's CPU compiler computes
-    each element again in each consumer, which is up to 40 times as slow.
+    Otherwise XLA may compute them again in each consumer. On a CPU that is up to 40
+    times as slow, if parts are concatenated and then split differently. A GPU reads
+    their inputs once for each consumer.
 
     Args:
-        x: any arrays.
+        x: any arrays. With ``"all"`` they must vary over the same axes.
+        on: the platforms that store them; others get x as it is.
         is_private: whether it is certain that no kernel reads both x and the result.
-            Arrays that are in memory already are then not copied.
+            A CPU then does not copy arrays that are in memory already.
     """
+    on_cpu = _renamed if is_private else _in_new_buffers
+    if on == "all":
+        return lax.platform_dependent(x, cpu=on_cpu, default=lax.optimization_barrier)
+    if on == "gpu":
+        return lax.platform_dependent(x, cpu=lambda x: x, default=_behind_barriers)
     types = set(map(replication.varying_axes, jax.tree.leaves(x)))
     if len(types) > 1:  # one barrier would make all of them vary over the same axes
-        return jax.tree.map(lambda x: materialize(x, is_private=is_private), x)
-    on_cpu = _renamed if is_private else _stored
+        return jax.tree.map(lambda x: stored(x, on=on, is_private=is_private), x)
     return lax.platform_dependent(x, cpu=on_cpu, default=lambda x: x)
 
 
-def materialize_together(arrays: Sequence[jax.Array]) -> list[jax.Array]:
-    """Compute arrays of one type into memory with a single kernel; on CPU only.
+def stored_together_on_cpu(arrays: Sequence[jax.Array]) -> list[jax.Array]:
+    """Compute arrays of one type into memory with a single kernel.
 
     XLA's CPU compiler would make a kernel for each of them, and for each division that
     they share. A kernel takes some 20 ms to compile.
@@ -106,7 +103,7 @@ def _stacked(arrays: list[jax.Array]) -> list[jax.Array]:
     return [*_renamed(jnp.stack(arrays))]
 
 
-def _stored(x: Any) -> Any:
+def _in_new_buffers(x: Any) -> Any:
     """Compute arrays into new buffers. The choice is fused with their computation."""
     yes = _call_not_inlined(_true_after, ())
     return _renamed(jax.tree.map(lambda x: lax.select(yes, x, jnp.zeros_like(x)), x))
@@ -116,24 +113,13 @@ def _renamed(x: Any) -> Any:
     return _call_not_inlined(lax.optimization_barrier, x)
 
 
-@traced_once
-def keep_apart(x: Any) -> Any:
-    """Compute arrays into memory before their consumers run; on accelerators only.
-
-    XLA's GPU compiler then computes arrays with common inputs in one kernel. Otherwise
-    it may move each into its consumer, and read the inputs once for each.
-
-    Args:
-        x: any arrays.
-    """
-    return lax.platform_dependent(
-        x, cpu=lambda x: x, default=lambda x: jax.tree.map(lax.optimization_barrier, x)
-    )
+def _behind_barriers(x: Any) -> Any:
+    return jax.tree.map(lax.optimization_barrier, x)
 
 
 @traced_once
-def keep_bitcast(bits: jax.Array) -> jax.Array:
-    """Store the bits of a float, although a reader turns them back; on CPU only.
+def keep_bitcast_on_cpu(bits: jax.Array) -> jax.Array:
+    """Store the bits of a float, although a reader turns them back.
 
     Otherwise XLA stores the floats for that reader, and copies them for all others.
     """
@@ -143,8 +129,8 @@ def keep_bitcast(bits: jax.Array) -> jax.Array:
 
 
 @traced_once
-def delay_until(x: Any, after: Any) -> Any:
-    """Delay computing ``x`` until ``after`` is available, on CPU.
+def delay_on_cpu(x: Any, after: Any) -> Any:
+    """Delay computing ``x`` until ``after`` is available.
 
     XLA's CPU compiler schedules everything as early as possible, and so would keep the
     vectors of all buckets in memory. ``x`` can still be fused with its consumers.
@@ -164,8 +150,8 @@ def delay_until(x: Any, after: Any) -> Any:
     return lax.platform_dependent(x, after, cpu=wait, default=lambda x, after: x)
 
 
-def compile_separately(fn: Callable[..., Any], *args: Any) -> Any:
-    """Compile a function separately on CPU, so that all calls round the same way.
+def compile_separately_on_cpu(fn: Callable[..., Any], *args: Any) -> Any:
+    """Compile a function separately, so that all calls round the same way.
 
     If XLA's CPU compiler compiles a product together with the sum that reads it, it
     rounds once; otherwise it rounds twice. Copies of one vector on several workers
@@ -185,7 +171,7 @@ def compile_separately(fn: Callable[..., Any], *args: Any) -> Any:
     )
 
 
-def in_place(x: jax.Array) -> jax.Array:
+def in_place_on_cpu(x: jax.Array) -> jax.Array:
     """Let XLA's CPU compiler update an array [1, ...] in place.
 
     If the compiler fuses the removal of the leading axis with a consumer, it copies the
@@ -197,20 +183,28 @@ def in_place(x: jax.Array) -> jax.Array:
             An argument must have no other reader.
     """
     is_large = x.ndim > 1 and x.shape[0] == 1 and x.size >= _LARGE_SIZE
-    return materialize(x[0], is_private=True)[None] if is_large else x
+    return stored(x[0], on="cpu", is_private=True)[None] if is_large else x
 
 
 @traced_once
-def zeros_after(shape: tuple[int, ...], dtype: Any, after: jax.Array) -> jax.Array:
+def zeros_after(
+    shape: tuple[int, ...], dtype: Any, after: jax.Array, *, on: Literal["cpu", "gpu"]
+) -> jax.Array:
     """Return zeros to write into, created once ``after`` is available.
 
-    XLA's CPU compiler would create constants first, and keep them in memory.
+    XLA would create the constant zeros of all buckets first, and keep them in memory.
 
     Args:
         shape: shape of the result.
         dtype: dtype of the result.
-        after: an array; the result varies over the same axes.
+        after: an array; the result varies over the same axes. For ``"gpu"`` it must
+            hold integers that are not negative, from which the zeros are computed.
+        on: with ``"cpu"``, accelerators get constants. ``"gpu"`` is for code that only
+            accelerators run.
     """
+    if on == "gpu":
+        zero = jnp.minimum(after[(0,) * after.ndim], 0)
+        return jnp.full(shape, zero, jnp.int32).astype(dtype)
     like = {"shape": tuple(shape), "dtype": jnp.dtype(dtype)}
     return lax.platform_dependent(
         after,
@@ -238,7 +232,7 @@ def _barrier_after(x: Any, after: Any) -> Any:
 def slices(
     x: jax.Array, starts: Sequence[int], sizes: Sequence[int]
 ) -> list[jax.Array]:
-    """Cut slices from the last axis, so that readers of equal slices share a kernel.
+    """Cut slices from the last axis, at offsets that are hidden on CPUs.
 
     XLA's CPU compiler makes a kernel for every slice, but only one for all slices of
     equal size if it does not know their offsets.
@@ -248,11 +242,11 @@ def slices(
         return [x[..., start : start + size] for start, size in pairs]
     return [
         lax.dynamic_slice_in_dim(x, start, size, -1, allow_negative_indices=False)
-        for start, size in zip(hide_constants(starts), sizes, strict=True)
+        for start, size in zip(hide_constants_on_cpu(starts), sizes, strict=True)
     ]
 
 
-def hide_constants(numbers: Sequence[int] | np.ndarray) -> list[jax.Array]:
+def hide_constants_on_cpu(numbers: Sequence[int] | np.ndarray) -> list[jax.Array]:
     """Hide the values of integers from XLA's CPU compiler.
 
     The compiler then makes one kernel for all operations that differ only in these

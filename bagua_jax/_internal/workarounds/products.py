@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.fusion import stored
 
 __all__ = ["in_full_precision", "low_rank_product", "matmul", "transposed_matmul"]
 
@@ -110,7 +110,7 @@ def transposed_matmul(a: jax.Array, b: jax.Array) -> jax.Array:
         return matmul(a.mT, b)
 
     def swapped(a, b):
-        return materialize(matmul(b.mT, a)).mT
+        return stored(matmul(b.mT, a), on="cpu").mT
 
     if 8 * b.shape[-1] <= a.shape[-1]:
         return swapped(a, b)

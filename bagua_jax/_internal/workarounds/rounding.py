@@ -10,12 +10,12 @@ import jax.numpy as jnp
 from jax import lax
 from jax.core import Tracer
 
-from bagua_jax._internal.workarounds.fusion import keep_apart
+from bagua_jax._internal.workarounds.fusion import stored
 
 
 def keep_bits(x: jax.Array) -> jax.Array:
     """Let all readers of the result see what x holds in memory; free on CPUs."""
-    return keep_apart(x) if isinstance(x, Tracer) else x
+    return stored(x, on="gpu") if isinstance(x, Tracer) else x
 
 
 def keep_rounding(x: jax.Array) -> jax.Array:

@@ -195,7 +195,7 @@ def _update_in_place(
     it, only to be subtracted and added again. And on a GPU, XLA would fuse their update
     with the backward pass's transposes, which cannot run in place.
     """
-    params = fusion.keep_apart(params)
+    params = fusion.stored(params, on="gpu")
     with differences.simplified():
         updates, state = tx.update(grads, state, params, **extra)
         return optax.tree.cast_like(differences.add(params, updates), params), state

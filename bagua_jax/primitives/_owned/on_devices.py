@@ -62,7 +62,7 @@ def collect(
 def unpack(plan: Layout, vectors: Sequence[Any], like: Any) -> Any:
     """Make a tree in the form of another from a vector for each bucket.
 
-    The caller must not read the vectors again; see ``fusion.materialize``.
+    The caller must not read the vectors again; see ``fusion.stored``.
     """
     if isinstance(like, Owned):
         return like.cut.holding(vectors)

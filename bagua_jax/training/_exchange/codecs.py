@@ -18,7 +18,7 @@ from jax import lax
 from bagua_jax._internal import jaxprs, mesh_axes
 from bagua_jax._internal.mesh_axes import Layout, to_layout, to_spec
 from bagua_jax._internal.workarounds import ties
-from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _sharded
 from bagua_jax.primitives.payloads import narrow
@@ -165,7 +165,7 @@ class Codecs:
             # A CPU would transpose again in each kernel of the encoder, and vectorize
             # none of them.
             blocks = [
-                materialize(x) if form.is_transposed else x
+                stored(x, on="cpu") if form.is_transposed else x
                 for x, form in zip(blocks, forms, strict=True)
             ]
             return _sharded.scatter_sum(blocks, owners, compressor, *_hops(grid), gates)

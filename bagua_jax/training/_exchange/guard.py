@@ -16,7 +16,7 @@ import jax.numpy as jnp
 
 from bagua_jax import _guard, primitives
 from bagua_jax._internal import facts
-from bagua_jax._internal.workarounds.fusion import no_fuse
+from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax.compressors import numerics
 from bagua_jax.primitives import AxisName
 
@@ -33,7 +33,7 @@ def is_finite(
         checked = means if own.hides_nothing else (grads, means)
         flags = list(map(numerics.all_finite, jax.tree.leaves(checked)))
     # Otherwise each kernel that reads the result would combine all flags again.
-    return no_fuse(primitives.all_true(flags, axis_name=axis_name))
+    return stored(primitives.all_true(flags, axis_name=axis_name), on="all")
 
 
 def applied(

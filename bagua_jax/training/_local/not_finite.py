@@ -140,7 +140,7 @@ def _undo_afterwards(
 
     On CPUs the old and the new arrays are then in memory together.
     """
-    is_bad = fusion.materialize(_ruined(old, new, moments))
+    is_bad = fusion.stored(_ruined(old, new, moments), on="cpu")
     kept = [jnp.where(is_bad, a, b) for a, b in zip(old, current, strict=True)]
     # Without the barrier, XLA's GPU compiler moves the choice into the kernel of the
     # reduction, which is one more pass over the model.
@@ -163,12 +163,12 @@ def _undo_ending(
         return _ruined(old, ending.run(inputs), moments)
 
     def in_place():
-        is_bad = fusion.compile_separately(ruined, old, inputs)
+        is_bad = fusion.compile_separately_on_cpu(ruined, old, inputs)
         kept = ending.run(inputs, lambda k, x: jnp.where(is_bad, old[k], x))
         return kept, _any(is_bad)
 
     def computed_once():
-        stored = fusion.materialize(new, is_private=True)
+        stored = fusion.stored(new, on="cpu", is_private=True)
         return _undo_afterwards(old, stored, stored, moments)
 
     # CPUs round after each narrow operation, which takes longer than a copy.

@@ -204,7 +204,7 @@ class Program:
         the second array.
         """
         places = [k for k, yes in enumerate(self._layout.stacked, 1) if yes]
-        stored = fusion.materialize([arrays[k] for k in places], is_private=True)
+        stored = fusion.stored([arrays[k] for k in places], on="cpu", is_private=True)
         own = dict(zip(places, stored, strict=True))
         return [own.get(k, x) for k, x in enumerate(arrays)]
 

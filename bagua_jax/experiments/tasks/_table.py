@@ -11,6 +11,7 @@ import jax
 import numpy as np
 
 from bagua_jax._internal.system.memory import memory_bytes
+from bagua_jax._internal.text.cells import GAP
 from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.tasks import (
@@ -19,6 +20,7 @@ from bagua_jax.experiments.tasks import (
     _supervised,
     _table_columns,
     _table_gaps,
+    _table_numbers,
 )
 from bagua_jax.experiments.tasks._table_call import TableCall, written
 from bagua_jax.experiments.tasks._table_columns import Column
@@ -26,7 +28,6 @@ from bagua_jax.experiments.tasks._table_features import Feature, Samples, standa
 from bagua_jax.experiments.tasks._table_gaps import MAX_CERTAIN_CLASSES, Rows
 from bagua_jax.experiments.tasks.base import Task, normal_init
 
-_MAX_CATEGORIES = 1_000
 _BYTES_PER_VALUE = 10  # a float32, and the copies of checks and evaluations
 _MIN_NUMBERED_ROWS = 10  # fewer integers may be consecutive by chance
 _ID = re.compile(r"(?i:(^|[^a-z])(id|idx|index|nr|row))$|[a-z]I[Dd]$|^#$")
@@ -46,6 +47,7 @@ def table(
     keep: _Columns = (),
     clients: str | int = "",
     test: str = "",
+    categories: _Columns = (),
 ) -> Task:
     """Predict one column of your CSV or TSV file from the others, with a perceptron.
 
@@ -75,6 +77,8 @@ def table(
             a regression, ``loss_client_max`` and ``_p90``.
         test: a file with the same columns, in any order, that is only evaluated. It
             gets the categories and the scaling of ``path``.
+        categories: columns whose cells are names although they look like numbers, such
+            as [zip]. Otherwise numbers with a unit, or among other texts, are refused.
 
     Raises:
         ConfigError: if the file cannot be read; the message names line and column.
@@ -98,6 +102,7 @@ def table(
             keep,
             clients,
             test,
+            categories,
             hidden=hidden,
             layers=layers,
         )
@@ -161,6 +166,7 @@ def read_samples(
     keep: _Columns = (),
     clients: str | int = "",
     test: str = "",
+    categories: _Columns = (),
     **sizes: int,
 ) -> Samples:
     """Read a table with one sample per row; the arguments are those of :func:`table`.
@@ -171,6 +177,7 @@ def read_samples(
     """
     given = {"path": path, "label": label, "ignore": ignore, "predict": predict}
     later = {"missing": missing, "keep": keep, "clients": clients, "test": test}
+    later["categories"] = categories
     defaults = {k: x.default for k, x in inspect.signature(table).parameters.items()}
     call = TableCall({**given, **sizes, **later}, defaults)
     columns, lines, of_lines = _table_columns.read(path)
@@ -189,14 +196,20 @@ def read_samples(
         )
     left_out = {target, *(find(x, "ignore") for x in call.columns("ignore"))}
     kept = {names[find(x, "keep")] for x in call.columns("keep")}
+    named = {find(x, "categories") for x in call.columns("categories")}
+    for i in named:
+        columns[i] = columns[i]._replace(is_text=True)
     inputs = [i for i in others if i not in left_out]
     if not inputs:
         raise ValueError(f"{path}: needs a column of features next to the labels.")
     owners = [columns[i]._replace(is_text=True) for i in of_clients]
     rows = Rows(path, [columns[i] for i in inputs], columns[target], owners, lines)
+    for i in *inputs, target:
+        if columns[i].is_text and i not in named:
+            _table_numbers.require_categories(rows, columns[i], call)
     rows, of_gaps = _table_gaps.completed(rows, call)
     used, owners = [*rows.features, rows.label], rows.clients
-    arrays = iter(_table_columns.numbers(used, rows.lines, path))
+    arrays = _table_numbers.of(rows, call)
     features: list[tuple[Column, list[Feature]]] = []
     numbering: list[str] = []
     for column in used[:-1]:
@@ -226,7 +239,7 @@ def read_samples(
         ids = _table_columns.ids(owners)
         remarks = [f"{owners[0].name} names {len({*ids}):,} clients", *remarks]
         remarks += filter(None, map(_table_columns.merged, owners))
-        marks = sorted(filter(_table_columns.MISSING.fullmatch, {*owners[0].cells}))
+        marks = sorted(filter(GAP.fullmatch, {*owners[0].cells}))
         remarks += [f"{quote(mark)} is the name of a client" for mark in marks]
         samples = dataclasses.replace(samples, owners=ids, remarks=remarks)
     if not test:
@@ -271,7 +284,7 @@ def _with_test_rows(
     rows = Rows(path, features_there, label, of_clients, lines)
     rows, of_gaps = _table_gaps.completed(rows, call)
     tested, of_clients, lines = [*rows.features, rows.label], rows.clients, rows.lines
-    arrays = iter(_table_columns.numbers(tested, lines, path))
+    arrays = _table_numbers.of(rows, call)
     remarks = [f"tested on {len(lines):,} rows of {Path(path).name}"]
     remarks += [f"there, {remark}" for remark in (*of_lines, *of_gaps)]
     features: list[Feature] = []
@@ -357,9 +370,7 @@ def _of_new_categories(
 ) -> str:
     """Say that some test rows have none of the categories; refuse it for most rows."""
     cell = quote(column.cells[rows[0]])
-    gaps = sum(
-        bool(_table_columns.MISSING.fullmatch(column.cells[row])) for row in rows
-    )
+    gaps = sum(bool(GAP.fullmatch(column.cells[row])) for row in rows)
     accepted = gaps if call.arguments["missing"] == "fill" else 0
     if 2 * (len(rows) - accepted) > len(lines):
         raise ValueError(
@@ -426,7 +437,7 @@ def _categories(column: Column, path: str, cure: str) -> tuple[np.ndarray, list[
     }
     first = {category: cell for cell, category in reversed(of_cell.items())}
     rows = len(column.cells)
-    if len(first) > min(_MAX_CATEGORIES, max(2, rows // 2)):
+    if len(first) > _table_numbers.most_categories(rows):
         raise ValueError(
             f"{path}, column {quote(column.name)}: has {len(first):,} different texts "
             f"in {rows:,} rows, such as {quote(column.cells[0])}. They are "

@@ -22,7 +22,9 @@ class TableCall:
         """The file of the training rows."""
         return self.arguments["path"]
 
-    def columns(self, argument: Literal["ignore", "keep"]) -> list[str | int]:
+    def columns(
+        self, argument: Literal["ignore", "keep", "categories"]
+    ) -> list[str | int]:
         """Return the columns that an argument lists."""
         names = self.arguments[argument]
         return [*names] if isinstance(names, tuple | list) else [names]

@@ -9,13 +9,10 @@ from typing import NamedTuple
 import numpy as np
 
 from bagua_jax._internal.text import tabular
+from bagua_jax._internal.text.cells import GAP, NUMBER
 from bagua_jax.experiments.config.messages import quote, unknown
 
 MIN_ROWS = 5
-MISSING = re.compile(  # after #, the errors of spreadsheets in any language
-    r"|[-?\u2013\u2014]|na|n/a|nan|null|#([a-z/0]+[!?]|[a-z]/[a-z]|nv)", re.IGNORECASE
-)
-_NUMBER = re.compile(r"[-+]?[.,]?\d[\d.,'\u2019\s]*([eE][-+]?\d+)?")
 _INTEGER = re.compile(r"0|-?[1-9][0-9]{0,29}")
 _AS_FLOAT = re.compile(rf"({_INTEGER.pattern})[.,]0")
 _WHOLE = re.compile(r"(-?\d{1,30})([.,]0{1,2})?")
@@ -120,9 +117,12 @@ def _spellings(text: str, path: str) -> dict[str, str]:
 
 
 def _is_text(cells: Iterable[str]) -> bool:
-    """Return whether most cells with a value are not numbers."""
-    given = [*itertools.islice(itertools.filterfalse(MISSING.fullmatch, cells), 1000)]
-    return 2 * sum(not _NUMBER.fullmatch(cell) for cell in given) > len(given)
+    """Return whether most cells with a value are not numbers.
+
+    :mod:`._table_numbers` refuses such a column if it still looks like measurements.
+    """
+    given = [*itertools.islice(itertools.filterfalse(GAP.fullmatch, cells), 1000)]
+    return 2 * sum(not NUMBER.fullmatch(cell) for cell in given) > len(given)
 
 
 def _has_header(rows: list[list[str]]) -> bool:
@@ -137,7 +137,7 @@ def _has_header(rows: list[list[str]]) -> bool:
     if not numeric:
         return not any(row[i] == x for row in below for i, x in enumerate(top))
     return any(
-        not _NUMBER.fullmatch(cell) and not MISSING.fullmatch(cell) for cell in numeric
+        not NUMBER.fullmatch(cell) and not GAP.fullmatch(cell) for cell in numeric
     )
 
 

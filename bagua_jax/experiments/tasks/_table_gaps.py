@@ -8,18 +8,19 @@ import collections
 from collections.abc import Hashable, Iterable, Sequence
 from typing import NamedTuple
 
+from bagua_jax._internal.text.cells import GAP
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config.messages import quote
 from bagua_jax.experiments.tasks import _table_columns
 from bagua_jax.experiments.tasks._table_call import TableCall
-from bagua_jax.experiments.tasks._table_columns import MISSING, Column
+from bagua_jax.experiments.tasks._table_columns import Column
 
 MAX_CERTAIN_CLASSES = 30
 """More distinct integers may be classes or a quantity."""
 
 _FEW_ROWS = 0.25  # if a column lacks a larger share, leave the column out instead
 _MOST_NAMED = 8
-_DASHES = "-", "\u2013", "\u2014"
+_DASHES = "-\u2013\u2014"
 
 
 class Rows(NamedTuple):
@@ -86,16 +87,27 @@ def completed(rows: Rows, call: TableCall) -> tuple[Rows, list[str]]:
 def _lacking(column: Column) -> list[int]:
     """List the rows without a number. In a text, "?" or nothing is a category."""
     cells = () if column.is_text else column.cells
-    return [row for row, cell in enumerate(cells) if MISSING.fullmatch(cell)]
+    return [row for row, cell in enumerate(cells) if GAP.fullmatch(cell)]
+
+
+def _unlabeled(label: Column) -> list[int]:
+    """List the rows without a label. Among words, "none" is a class."""
+    rows = _lacking(label._replace(is_text=False))
+    if not label.is_text:
+        return rows
+    has_signs = "+" in label.cells or "++" in label.cells  # then "-" is a class too
+
+    def is_class(cell: str) -> bool:
+        is_minus = bool(cell) and not cell.strip(_DASHES)
+        return cell.casefold() == "none" or (has_signs and is_minus)
+
+    return [row for row in rows if not is_class(label.cells[row])]
 
 
 def _gaps_of(rows: Rows) -> list[_Gap]:
     gaps = [_Gap(column, _lacking(column), True) for column in rows.features]
     label = rows.label
-    has_signs = label.is_text and "+" in label.cells  # then "-" is a class
-    unlabeled = _lacking(label._replace(is_text=False))
-    unlabeled = [k for k in unlabeled if not (has_signs and label.cells[k] in _DASHES)]
-    gaps.append(_Gap(label, unlabeled, False))
+    gaps.append(_Gap(label, _unlabeled(label), False))
     for column in rows.clients:  # any text is a name, also NA
         gaps.append(
             _Gap(column, [k for k, x in enumerate(column.cells) if not x], False)

@@ -257,6 +257,15 @@ SECRETS = [
     'dsn="PGPASSWORD=SECRET"',
     'headers={"X-Api-Key": "SECRET"}',
     'url="https://db.invalid/a?page=2&access_token=SECRET"',
+    "auth=[ada, SECRET]",
+    'basic_auth=["ada", "SECRET"]',
+    'credentials="ada:SECRET"',
+    'login="ada:SECRET"',
+    "creds=SECRET",
+    "pw=SECRET",
+    "password_db=SECRET",
+    "secret_value=SECRET",
+    "comet_token=SECRET",
 ]
 
 
@@ -286,6 +295,14 @@ def test_a_password_is_refused_before_the_task_gets_it(lab, argument):
         "token_embedding=sinusoidal",
         "max_tokens=1000000000",
         "low_pass=butterworth",
+        "max_token=10000000",
+        "class_token=learnable",
+        "pooling_token=first_and_last",
+        "pw=0.5",
+        "auth=basic",
+        "use_auth=always",
+        "login=ada",
+        "password_column=hashes",
         "credentials=keys/service_account.json",
         "revision=0123456789abcdef0123456789abcdef01234567",
         "model=sk-learn-gradient-boosted-trees",
@@ -295,6 +312,41 @@ def test_a_password_is_refused_before_the_task_gets_it(lab, argument):
 )
 def test_similar_arguments_are_no_passwords(argument):
     assert not redaction.has_password(f"mine:task({argument})")
+
+
+def with_a_login(
+    fails, password=0, token=0, key=0, pw=0, auth=0, credentials=0, options=0
+):
+    """Make a task that shows its login, in an error or in its title."""
+    given = password or token or key or pw or auth or credentials or options
+    if fails:
+        raise ValueError(f"the server has rejected {given}")
+    return tasks.load("quadratic")._replace(title=f"data of {given}")
+
+
+@pytest.mark.parametrize("value", ["madeup", "a1b", "made up/2"])
+@pytest.mark.parametrize(
+    "argument",
+    [
+        "password=${X}",
+        "token=${X}",
+        "key=${X}",
+        "pw=${X}",
+        'auth=[ada, "${X}"]',
+        'credentials="ada:${X}"',
+        'options={password: "${X}"}',
+    ],
+)
+def test_a_variable_that_fills_a_credential_is_hidden(argument, value, monkeypatch):
+    monkeypatch.setattr(redaction, "_from_variables", set())
+    monkeypatch.setenv("X", value)
+    call = f"{__name__}:with_a_login(fails=FAILS, {argument})"
+    assert not redaction.has_password(call)
+    title = tasks.load(call.replace("FAILS", "false")).title
+    with pytest.raises(config.ConfigError, match="rejected") as error:
+        tasks.load(call.replace("FAILS", "true"))
+    for text in title, str(error.value):
+        assert "***" in text and value not in text
 
 
 GENERATED = "madeUp0" * 5

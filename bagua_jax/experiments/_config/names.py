@@ -227,7 +227,7 @@ def _as_declared(parameter: inspect.Parameter, value: Any, text: str) -> Any:
 
 def _checked(parameter: inspect.Parameter, value: Any, where: str) -> Any:
     value = tuple(value) if isinstance(value, list) else value
-    value = paths.expand(_computed(parameter, value))
+    value = paths.expand(_computed(parameter, value), parameter.name)
     try:
         return check_value(value, parameter.annotation, where)
     except ConfigError as error:

@@ -8,27 +8,31 @@ import os
 import re
 from typing import Any
 
+from bagua_jax._internal.system import redaction
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config.messages import ConfigError, quote
 
 _VARIABLE = re.compile(r"\$(?:\{(\w+)\}|(?<![^/]\$)([A-Za-z_]\w*)(?=/|$))")
 
 
-def expand(value: Any) -> Any:
+def expand(value: Any, name: str = "") -> Any:
     """Replace a leading ``~``, and the environment variables that are set.
 
     Other values than text, lists and mappings stay as they are. So does the path of a
-    file that really has such a name.
+    file that really has such a name. ``name`` is that of the argument that has the
+    value: if it stands for a credential, messages hide what its variables fill in.
 
     >>> expand(["~/a"]) == [os.path.expanduser("~/a")], expand("${NOT_SET_}/a")
     (True, '${NOT_SET_}/a')
     """
     if type(value) in (list, tuple):
-        return type(value)(map(expand, value))
+        return type(value)(expand(x, name) for x in value)
     if type(value) is dict:
-        return {key: expand(x) for key, x in value.items()}
+        return {key: expand(x, str(key)) for key, x in value.items()}
     if not isinstance(value, str) or os.path.lexists(value):
         return value
+    for variable in variables_in(value):
+        redaction.remember(name, with_values(value), os.environ.get(variable, ""))
     return _expand_text(value)
 
 

@@ -40,8 +40,11 @@ def _with_passwords(value: object, path: str) -> Iterator[str]:
             inner = path if name == "arguments" else f"{path}.{name}"
             yield from _with_passwords(x, inner.lstrip("."))
     elif isinstance(value, list | tuple):
+        # In auth: [ada, "${PASSWORD}"] the name of the user is no secret.
+        has_variable = any(isinstance(x, str) and "${" in x for x in value)
         for x in value:
-            yield from _with_passwords(x, path)
+            if not (has_variable and isinstance(x, str)) or redaction.has_password(x):
+                yield from _with_passwords(x, path)
     elif redaction.without_passwords(value, path.rpartition(".")[2]) is not value:
         yield path
 

@@ -119,7 +119,7 @@ def relaxation(
     it replaces the algorithm's own factory, and gets the arguments from the config.
     """
     algorithm, where = evaluate(run)[0].algorithm, f"algorithms.{run.label}"
-    arguments = {k: paths.expand(v) for k, v in algorithm.arguments.items()}
+    arguments = {k: paths.expand(v, k) for k, v in algorithm.arguments.items()}
     kinds = _argument_kinds(run)
     ratios = None
     supplied = entry(algorithm.name)._declared.takes

@@ -259,10 +259,12 @@ def rate(value: Rate, steps: int, where: str) -> float | optax.Schedule:
     supplied = {"steps": steps} if spans_run else {}
     warmup = given.get("warmup_steps", 0)
     if supplied and warmup >= steps:
+        is_shared = where.startswith("optimizer")
+        flag = "--optimizer.learning-rate" if is_shared else "its entry of --algorithms"
         raise ConfigError(
             f"{where}: {name} warms up for {warmup:,} steps, and the run has only "
-            f"{steps:,}. Use more steps, or a shorter warm-up, such as "
-            f"warmup_steps={steps // 10}."
+            f"{steps:,}. Use --steps {10 * warmup}, or shorten the warm-up in "
+            f"{flag}, as with warmup_steps={steps // 10}."
         )
     always_ends = factory in (cosine, linear, _step_decay)
 

@@ -177,4 +177,6 @@ def _gather(
 def _format_first_metric(record: dict[str, Any]) -> str:
     name = next(k for k in record if k.startswith("eval/"))
     words = name.removeprefix("eval/").replace("_", " ")
+    if words == "loss":  # the line also has that of the training
+        words = "test loss"
     return f"{words} {undefined.text(record[name])}"

@@ -122,3 +122,11 @@ def test_top1_points_the_wrong_way_on_its_counterexample():
     sparse = np.where(np.arange(3) == largest[:, None], grads, 0)
     np.testing.assert_allclose(sparse.mean(0), -11 / 6 * x, rtol=1e-6)
     assert task.evaluate(0 * x, data.test)["distance_to_optimum"] == 0
+
+
+@pytest.mark.parametrize("task", ["quadratic", "logistic", "hostile_workers"])
+def test_generated_data_have_a_stated_limit_of_workers(task, lab):
+    many = {"workers": 100_000, "participation": 4, "where": "simulate"}
+    status, _, err = lab.run("--check", task=task, **many)
+    assert status and f"{task} draws samples for each worker" in err
+    assert "at most 20,000; got 100,000" in err

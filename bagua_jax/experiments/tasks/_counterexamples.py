@@ -6,6 +6,7 @@ import numpy as np
 
 from bagua_jax._internal import precision
 from bagua_jax._internal.workarounds.products import in_full_precision
+from bagua_jax.experiments.tasks import _generated
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data, generator
 
@@ -23,6 +24,7 @@ def hostile_workers() -> Task:
     distance to it and the excess loss. Use ``sharding: label``, which keeps each
     worker's samples together, and a batch of 64 for exact gradients. The attack is from
     Karimireddy et al., `Learning from History for Byzantine Robust Optimization`, 2021.
+    It takes up to 20,000 workers.
     """
     dim, samples = 32, 64
 
@@ -39,6 +41,7 @@ def hostile_workers() -> Task:
         return jnp.mean(sent + jax.lax.stop_gradient(half - sent))
 
     def data(seed, workers):
+        _generated.require_room("hostile_workers", workers)
         rng = generator(seed, "hostile_workers")
         groups = np.repeat(np.arange(workers), samples)
         point = rng.normal(size=dim) + rng.normal(size=(workers * samples, dim))

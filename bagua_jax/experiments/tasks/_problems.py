@@ -13,7 +13,7 @@ import numpy as np
 from bagua_jax._internal import precision
 from bagua_jax._internal.workarounds.products import in_full_precision
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.tasks import _curvature, _libsvm_losses
+from bagua_jax.experiments.tasks import _curvature, _generated, _libsvm_losses
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data, generator
 
@@ -28,7 +28,7 @@ def quadratic() -> Task:
     samples per worker, with its own curvature in [0.2, 1] and its own center. With
     ``sharding: label`` each worker gets one group. The optimum of the mean objective is
     :math:`x^\star = \sum h b / \sum h`; ``evaluate`` reports the distance to it and the
-    excess loss. A batch of 64 gives exact gradients.
+    excess loss. A batch of 64 gives exact gradients. It takes up to 20,000 workers.
     """
     dim, samples = 32, 64
 
@@ -42,6 +42,7 @@ def quadratic() -> Task:
         return jnp.mean(jnp.sum(0.5 * batch["curvature"] * residual**2, axis=-1))
 
     def data(seed, workers):
+        _generated.require_room("quadratic", workers)
         rng = generator(seed, "quadratic")
         groups = np.repeat(np.arange(workers), samples)
         curvature = rng.uniform(0.2, 1, (workers, dim))[groups]
@@ -85,11 +86,13 @@ def logistic() -> Task:
     :math:`\log(1 + e^{-y a^\top x})` plus :math:`\tfrac{0.05}{2} |x|^2`. Use
     ``sharding: label``, so that each worker gets its own samples, and a batch of 64 for
     exact gradients. Newton's method finds the optimum to machine precision;
-    ``evaluate`` reports the distance to it and the excess loss.
+    ``evaluate`` reports the distance to it and the excess loss. It takes up to 20,000
+    workers.
     """
     dim, samples, decay = 20, 64, 0.05
 
     def data(seed, workers):
+        _generated.require_room("logistic", workers)
         rng = generator(seed, "logistic")
         centers = rng.normal(size=(workers, 1, dim))
         rows = (centers + rng.normal(size=(workers, samples, dim))) / np.sqrt(dim)

@@ -45,6 +45,8 @@ FREE = {"folder": "async-a-s0", "optimizer": OptimizerConfig("schedule_free_sgd"
 PRODIGY = {"start_from": "a", "optimizer": OptimizerConfig("prodigy", "cosine(1)")}
 FAULTS = {
     "outer model": (19, "streaming_diloco", {"local_steps": 4}, {}),
+    "tolerated no": (19, "fedavg", {"aggregator": "trimmed_mean(0.1)"}, {"workers": 5}),
+    "too few": (19, "fedavg", {"aggregator": "median"}, {"participation": 2}),
     "a variable": (18, "ef_sgd", {"compressor": "${CODEC}"}, {}),
     "another value": (18, "decentralized", {"topology": "${GRAPH}"}, {}),
     "called name": (18, "bytegrad", {}, {"task": "mine:task(name=digits)"}),
@@ -105,6 +107,12 @@ def test_only_runs_from_before_a_correction_are_named(tmp_path, words):
         ("table.json", b'{"label_scale": 2.5}', b'{"classes": ["a", "b"]}'),
         ("table.json", b'{"features": ["Id", "a"]}', b'{"features": ["paid"]}'),
         ("table.json", b'{"features": ["index"]}', b'{"features": ["price index"]}'),
+        ("table.json", b'{"classes": ["a", "."]}', b'{"classes": ["a", "none"]}'),
+        (
+            "table.json",
+            b'{"features": ["a=1%", "a=2%", "a=5%"]}',
+            b'{"features": ["a=1st", "a=2nd", "a=3rd"], "classes": ["0", "1", "2"]}',
+        ),
         ("a.txt", "ένα δύο".encode()[:-1], "ένα δύο".encode()),
         ("a.txt", "ένα".encode() + b"\xe9", b"caf\xe9"),
         (
@@ -118,6 +126,8 @@ def test_only_runs_from_before_a_correction_are_named(tmp_path, words):
         "regression",
         "ids",
         "row numbers",
+        "gaps",
+        "percent",
         "cut letter",
         "stray byte",
         "metric",
@@ -328,3 +338,40 @@ def test_only_the_later_seeds_of_tune_are_named(tmp_path):
         trial = {"folder": f"a-trials/a-s{seed}", "seed": seed}
         said = faults_of(tmp_path, "0.11.0", "bytegrad", {}, **trial)
         assert ("the first seed" in said) == (seed == 4)
+
+
+@pytest.mark.parametrize(
+    ("seed", "sharding", "rows", "is_named"),
+    [
+        (1, "label", 8, True),
+        (0, "iid", 8, True),
+        (0, "label", 8, False),
+        (1, "label", 3, False),
+    ],
+)
+def test_resumed_states_with_other_samples_are_named(
+    tmp_path, monkeypatch, seed, sharding, rows, is_named
+):
+    ancestor = tmp_path / f"a-s{seed}"
+    ancestor.mkdir()
+    (ancestor / "config.yaml").write_text(f"sharding: {sharding}\n")
+    record = {"ancestors": [{"run": str(ancestor), "workers": 8}], "counter": 2}
+    monkeypatch.setitem(FILES, "ancestry.json", record)
+    fields = {"resume_from": str(ancestor), "sharding": "label", "workers": 8}
+    said = faults_with_arrays(tmp_path, {".opt_state.control": np.ones(rows)}, fields)
+    assert ("samples of another" in said) == is_named
+
+
+@pytest.mark.parametrize("name", [".task.model['var']", ".task.key"])
+def test_an_aggregator_is_named_only_with_statistics(tmp_path, name):
+    said = faults_with_arrays(tmp_path, {name: np.ones(8)}, {}, aggregator="median")
+    assert ("model's statistics" in said) == ("model" in name)
+
+
+def faults_with_arrays(top: Path, arrays: dict, fields: dict, **arguments) -> str:
+    faults_of(top, "0.18.0", "fedavg", arguments, **fields)
+    folder = top / "0.18.0" / "run"
+    shard_files.write(folder / "checkpoints" / "5" / "default", arrays)
+    algorithm = AlgorithmConfig("fedavg", label="a", arguments=arguments)
+    run = Run(experiment="a", task="digits", algorithm=algorithm, **fields)
+    return " ".join(faults(run, folder))

@@ -157,6 +157,27 @@ ROWS = (
         | {_NAME: Not(("zero_one_adam",)), "saved_arrays": r"(?m)^\.opt_state.*anchor"},
         _ROUNDS_OF_OUTER_MODEL | _CUSTOM | {"method": "model_copy"},
     ),
+    Correction(
+        "0.19",
+        "resume_from, which gave each worker's own state the samples of another one",
+        {"has_another_partition": True, "has_state_of_workers": True},
+    ),
+    Correction(
+        "0.19",
+        "a table whose numbers or marks of gaps were read as categories",
+        {"table_has_false_categories": True},
+    ),
+    Correction(
+        "0.19",
+        "an aggregator, which did not cover the model's statistics",
+        {"algorithm.aggregator": True, "saved_arrays": r"(?m)^\.task\.model"}
+        | {"workers": Above(2)},
+    ),
+    Correction(
+        "0.19",
+        "an aggregator that tolerated no faulty worker, because it combined too few",
+        {"aggregator_tolerates_nobody": True},
+    ),
     # --- 0.18 ---
     Correction(
         "0.18",

@@ -12,6 +12,8 @@ a name in :data:`DERIVED`          the result of that function
 =================================  ====================================================
 """
 
+import collections
+import fractions
 import functools
 import json
 import math
@@ -22,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from bagua_jax._internal.old_versions.runs import files, old_defaults
+from bagua_jax._internal.text import cells
 
 _PERMUTE = "collective-permute"
 
@@ -83,6 +86,49 @@ def follows_a_seed(run: Facts) -> bool:
 def has_another_seed_than_its_ancestor(run: Facts) -> bool:
     seed = re.search(r"-s(\d+)/?$", run["start_from"] or run["resume_from"] or "")
     return seed is not None and int(seed[1]) != run["seed"]
+
+
+@_derived
+def has_another_partition(run: Facts) -> bool:
+    """Whether its workers are those of the run that it resumes, with other samples."""
+    ancestors = run["ancestry.ancestors"] if run["resume_from"] else None
+    if (
+        not ancestors
+        or ancestors[-1]["workers"] != run["workers"]
+        or run["workers"] < 2
+    ):
+        return False
+    folder = Path(ancestors[-1]["run"])
+    sharding = run["sharding"] or "iid"
+    config = files.content(folder / "config.yaml").decode(errors="replace")
+    before = re.search(r"(?m)^sharding: '?(.*?)'?\r?$", config)
+    if before and before[1] != sharding:
+        return True
+    is_alike = sharding in ("iid", "balanced") and not run["has_own_models"]
+    seed = re.search(r"-s(\d+)$", folder.name)
+    is_other_seed = seed is not None and int(seed[1]) != run["seed"]
+    return is_other_seed and sharding != "natural" and not is_alike
+
+
+@_derived
+def has_own_models(run: Facts) -> bool:
+    return bool(run["personal"]) or (run.folder / "holders.json").exists()
+
+
+@_derived
+def aggregator_tolerates_nobody(run: Facts) -> bool:
+    """Whether a built-in aggregator got too few of the workers to tolerate one."""
+    written = str(run["algorithm.aggregator"] or "")
+    if not written or re.search(r"\w:\w", written) or run["workers"] < 3:
+        return False
+    cohort = old_defaults.cohort(run["participation"], run["workers"])
+    nodes = run["workers"] // (run["per_node"] or 1)
+    count = run["algorithm.wait.first"] or cohort or nodes
+    if "trimmed_mean" not in written:
+        return count < 3
+    given = re.search(r"\d+/[1-9]\d*|\d*\.?\d+(e-?\d+)?", written)
+    trim = fractions.Fraction(given[0] if given else "0.25")
+    return 0 < trim * count < 1 - 1e-9
 
 
 @_derived
@@ -193,6 +239,23 @@ def had_a_restart(run: Facts) -> bool:
     return any(sum("starts" in x for x in journal) > 1 for journal in journals)
 
 
+@_derived
+def table_has_false_categories(run: Facts) -> bool:
+    """Whether the names of its features or classes are measurements, or gaps."""
+    by_column = collections.defaultdict(list)
+    for feature in run["table.features"] or ():
+        column, has_category, category = feature.partition("=")
+        by_column[column] += [category] * bool(has_category)
+    classes = [*map(str, run["table.classes"] or ())]
+    are_texts = not all(map(cells.NUMBER.fullmatch, classes))
+    has_signs = "+" in classes or "++" in classes
+    marks = {x for x in classes if cells.GAP.fullmatch(x)} - {"none", "NONE"}
+    if marks and not has_signs:
+        return True
+    columns = [*by_column.values(), classes if are_texts else []]
+    return any(map(cells.quantities, columns))
+
+
 # --- the costs, which are counted when a run ends ---
 
 
@@ -248,6 +311,16 @@ def _index(run: Facts) -> dict[str, dict[str, Any]]:
 def saved_arrays(run: Facts) -> str:
     """A line such as ``.params['w'] float32`` for each array of a checkpoint."""
     return "".join(f"{name} {x['dtype']}\n" for name, x in _index(run).items())
+
+
+@_derived
+def has_state_of_workers(run: Facts) -> bool:
+    """Whether its workers have their own models, or rows in the optimizer's state."""
+    return run["has_own_models"] or any(
+        name.startswith(".clients['rows']")
+        or (name.startswith(".opt_state") and x["shape"][:1] == [run["workers"]])
+        for name, x in _index(run).items()
+    )
 
 
 @_derived

@@ -225,8 +225,13 @@ def is_everyone(participation: Any, workers: int) -> bool:
     >>> [is_everyone(x, 4) for x in (None, 1, 1.0, "100%", "cyclic(4)", 0.5)]
     [False, False, True, True, True, False]
     """
+    return cohort(participation, workers) == workers
+
+
+def cohort(participation: Any, workers: int) -> int | None:
+    """Return the workers that a value of ``participation`` takes, if it has one."""
     if not (found := re.search(r"(\d[\d.e-]*|\.\d+)\s*(%?)", str(participation))):
-        return False
+        return None
     number, percent = found.groups()
     whole = 100 if percent else workers if number.isdecimal() else 1
-    return max(1, round(float(number) / whole * workers)) == workers
+    return max(1, round(float(number) / whole * workers))

@@ -66,11 +66,13 @@ class Holders:
             these are the workers' numbers.
         workers: [clients] int; :data:`NOBODY` for a client without training rows.
         of_test: [N] the worker of each test row; ``None`` if the rows have none.
+        has_clients: whether the names are those of the task's clients.
     """
 
     names: list[_owners.Name]
     workers: np.ndarray
     of_test: np.ndarray | None = None
+    has_clients: bool = False
 
     @classmethod
     def of(cls, feed: Feed, data: Data) -> "Holders":
@@ -89,7 +91,7 @@ class Holders:
         if (workers[used] != users).any():  # the split has divided a client
             return numbered
         tested = _owners.clients_of(data)
-        return cls(names, workers, tested and workers[tested.of_test])
+        return cls(names, workers, tested and workers[tested.of_test], True)
 
     def by_name(self) -> dict[_owners.Name, int]:
         """Return the worker of each client, for JSON."""

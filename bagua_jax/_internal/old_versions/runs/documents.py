@@ -68,6 +68,15 @@ def ancestry(stored: Mapping[str, Any], *, is_resumed: bool) -> dict[str, Any]:
     return {**stored, "counter": steps * is_resumed, "counts_from_0": is_resumed}
 
 
+# --- partition.json ---
+
+
+def has_drawn_own_partition(folder: Path) -> bool:
+    """Return whether a run began before 0.19, when only its own seed dealt samples."""
+    version = files.begun_by(folder)
+    return bool(version) and files.is_before(version, "0.19")
+
+
 # --- summary.json ---
 
 

@@ -8,7 +8,7 @@ from bagua_jax._internal.patches.numpy_constants import enable_x64
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import Conditions, ConfigError, quote
 from bagua_jax.experiments._digests import caches
-from bagua_jax.experiments._setup.data import inputs, partitions
+from bagua_jax.experiments._setup.data import inputs, partitions, split_seed
 from bagua_jax.experiments.tasks import _curvature, _from_loss
 
 if TYPE_CHECKING:
@@ -27,7 +27,8 @@ def of(config: Conditions, name: str, where: str) -> float:
     Raises:
         ConfigError: if the task does not have it.
     """
-    key = inputs.source_of(config), name, config.seed, config.workers, config.sharding
+    seed = split_seed.of_partition(config)
+    key = inputs.source_of(config), name, seed, config.workers, config.sharding
     known: dict[Any, float] = caches.command().problem_constants
     if key not in known:
         with enable_x64(True):

@@ -8,10 +8,10 @@ import jax
 import numpy as np
 
 from bagua_jax.experiments._config import Conditions, ConfigError, sharding
-from bagua_jax.experiments._setup.data import cohorts, partitions
+from bagua_jax.experiments._setup.data import cohorts, partitions, split_seed
 from bagua_jax.experiments.tasks._from_loss import ProblemData
 from bagua_jax.experiments.tasks._tokens import tokens_of
-from bagua_jax.experiments.tasks.data import Data, Shards, generator
+from bagua_jax.experiments.tasks.data import Data, Shards, generator, shard
 
 _MAX_SHARED = 4_096  # samples up to which `Shards` draws all orders once for a sweep
 
@@ -194,13 +194,17 @@ def _of_equal_shards(run: Conditions, data: Data, order_matters: bool) -> Feed:
     """Feed equal shards, whose epochs skip the samples that fill no batch."""
     shards = Shards.deal(data, run.workers, run.sharding, run.samples, run.seed)
     size, is_balanced = shards.batch_size, run.sharding == "balanced"
+    is_streamed = isinstance(shards.members[0], range)  # its order is made on demand
+    seed = split_seed.of_partition(run)
+    if seed != run.seed and not (is_balanced or is_streamed):  # these draw only orders
+        owned = shard(data.labels, run.workers, run.sharding, seed)
+        shards = Shards.seeded(data.train, owned, size, run.seed)
     members, sizes = [*shards.members], np.full(run.workers, len(shards.members[0]))
     if size == sizes[0] and not is_balanced:
         if run.samples == "full" or not order_matters:
             return Feed(run, shards.train, members, sizes, size, None)
         shards = Shards.seeded(*shards[:3], run.seed)
     draw: Any = lambda step, clients: shards.indices(step)[clients]  # noqa: E731
-    is_streamed = isinstance(members[0], range)  # its order is computed on demand
     if (
         run.is_sampled
         and not (is_balanced or is_streamed)

@@ -3,7 +3,7 @@
 from bagua_jax.experiments._config import Conditions, ConfigError
 from bagua_jax.experiments._config.fields import MAX_COUNT
 from bagua_jax.experiments._digests import caches
-from bagua_jax.experiments._setup.data import inputs
+from bagua_jax.experiments._setup.data import inputs, split_seed
 from bagua_jax.experiments._setup.data.feed import feed
 
 
@@ -38,7 +38,12 @@ def of_epoch(config: Conditions, unit: str) -> float:
 def _epoch(config: Conditions) -> tuple[float, int | None]:
     """Return the steps of an epoch, and its tokens if the task counts them."""
     sizes = config.workers, config.taking, config.samples
-    key = inputs.source_of(config), config.seed, config.sharding, sizes
+    key = (
+        inputs.source_of(config),
+        split_seed.of_partition(config),
+        config.sharding,
+        sizes,
+    )
     known: dict[tuple, tuple[float, int | None]] = caches.command().epoch_lengths
     if key not in known:
         own = feed(config, inputs.data_of(config))

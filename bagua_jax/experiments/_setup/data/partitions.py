@@ -8,7 +8,7 @@ import numpy as np
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import Conditions, names, sharding
-from bagua_jax.experiments._setup.data import inputs
+from bagua_jax.experiments._setup.data import inputs, split_seed
 from bagua_jax.experiments.config.messages import ConfigError, describe_exception, quote
 from bagua_jax.experiments.tasks._owners import clients_of, owners_of
 from bagua_jax.experiments.tasks.data import Data, generator, shard
@@ -33,9 +33,10 @@ def split(run: Conditions, data: Data) -> list[np.ndarray]:
     """
     rule, number = sharding.read(run.sharding)
     labels, n = np.asarray(data.labels), run.workers
+    seed = split_seed.of_partition(run)
     match rule:
         case "own":
-            parts = _call(run, data)
+            parts = _call(run, data, seed)
             if n == 1 < len(parts):  # the function has fixed clients
                 parts = [np.concatenate(parts)]
             return _checked(parts, run, len(labels))
@@ -44,12 +45,10 @@ def split(run: Conditions, data: Data) -> list[np.ndarray]:
         case "natural":
             return _by_owner(data, n)
         case "dirichlet_classes":
-            return _by_class(labels, n, number, run.seed)
+            return _by_class(labels, n, number, seed)
         case "shards":
-            return _sorted_shards(labels, n, int(number), run.seed)
-    return [
-        *shard(data.labels, n, "iid" if rule == "balanced" else run.sharding, run.seed)
-    ]
+            return _sorted_shards(labels, n, int(number), seed)
+    return [*shard(data.labels, n, "iid" if rule == "balanced" else run.sharding, seed)]
 
 
 def title_of(runs: Sequence[Conditions]) -> str:
@@ -155,13 +154,13 @@ def _sorted_shards(labels: np.ndarray, n: int, k: int, seed: int) -> list[np.nda
     return [np.concatenate([shards[i] for i in hand]) for hand in hands]
 
 
-def _call(run: Conditions, data: Data) -> Any:
+def _call(run: Conditions, data: Data, seed: int) -> Any:
     name, given = names.read_call(run.sharding, {"iid": None}, "sharding")
     function = names.find(name, {}, "split", "sharding")
     try:
         further = dict([*names.signature(function).items()][3:])
         given = names.bind(name, further, given, "sharding")
-        parts = function(data, run.workers, run.seed, **given)
+        parts = function(data, run.workers, seed, **given)
         if isinstance(parts, Mapping):
             parts = [parts[key] for key in sorted(parts)]
         return [np.asarray(sorted(x) if isinstance(x, set) else x) for x in parts]

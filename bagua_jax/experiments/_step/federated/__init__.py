@@ -13,7 +13,7 @@ from bagua_jax.experiments._step.federated.checks import (
 )
 from bagua_jax.experiments._step.federated.population import Population
 from bagua_jax.experiments._step.federated.roles import find as roles_of
-from bagua_jax.experiments._step.federated.roles import paths_of
+from bagua_jax.experiments._step.federated.roles import paths_of, split
 from bagua_jax.experiments._step.federated.server import Server, server_of
 from bagua_jax.experiments._step.federated.tracing import one_round, treatment
 
@@ -28,5 +28,6 @@ __all__ = [
     "require_same_rounds",
     "roles_of",
     "server_of",
+    "split",
     "treatment",
 ]

@@ -35,7 +35,7 @@ def graph(n, name: str = ""):
 
 def aggregator(name: str = ""):
     GOT.append(name)
-    return aggregators.median()
+    return aggregators.trimmed_mean(0)
 
 
 def schedule(peak: float = 0.1, name: str = ""):

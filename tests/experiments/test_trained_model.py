@@ -4,6 +4,7 @@ import shutil
 import tarfile
 from pathlib import Path
 from typing import NamedTuple
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -14,7 +15,9 @@ from flax import nnx
 from releases import LAST_RELEASE
 
 from bagua_jax import experiments
+from bagua_jax._internal.text import tabular
 from bagua_jax.experiments import tasks
+from bagua_jax.experiments._store import checkpoint
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.tasks import Data, Task, from_model
 
@@ -213,3 +216,26 @@ def test_runs_of_released_versions_give_their_model(archive, tmp_path, monkeypat
         for name, value in metrics.items():
             scored = run.summary[f"eval/{name}"]
             assert value == pytest.approx(scored, rel=1e-4), run.folder
+
+
+def rows_of_users():
+    return tasks.load("table(path=users.csv, clients=user)")
+
+
+@pytest.mark.release_except("table")
+@pytest.mark.parametrize("kind", ["table", "custom"])
+def test_the_models_of_all_clients_need_each_file_once(kind, lab, monkeypatch):
+    monkeypatch.chdir(lab.root)
+    rows = (f"u{k % 4},{k % 7 / 3},{k % 3}" for k in range(80))
+    (lab.root / "users.csv").write_text("\n".join(["user,x,y", *rows]))
+    task = "table(path=users.csv, clients=user)"
+    config = {"experiment": "e", "workers": 4, "sharding": "natural", "steps": 1}
+    config["task"] = task if kind == "table" else f"{__name__}:rows_of_users"
+    (run,) = experiments.run(config, algorithms=["local_only"], batch_size=4)
+    with (
+        mock.patch.object(tabular, "read_text", wraps=tabular.read_text) as of_table,
+        mock.patch.object(checkpoint, "newest", wraps=checkpoint.newest) as of_state,
+    ):
+        models = [run.model(client=f"u{k}") for k in range(4)]
+    assert (of_table.call_count, of_state.call_count) == (kind == "custom", 1)
+    assert len({model["Dense_1"]["bias"].tobytes() for model in models}) == 4

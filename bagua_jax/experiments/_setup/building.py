@@ -146,8 +146,7 @@ def relaxation(
             case "memory":
                 return check_value(written, Memory, path)
             case "aggregator":
-                known = aggregators.REGISTRY
-                return names.build(written, known, kind, path, aggregators.Aggregator)
+                return _built_aggregator(written, path)
             case "optimizer":
                 chosen = check_value(written, OptimizerConfig, path)
                 return optimizers.build(
@@ -191,6 +190,20 @@ def relaxation(
     is_guarded = entry(algorithm.name).placement != "weight"
     is_transform = isinstance(tx, optax.GradientTransformation)
     return _guard.unguarded(tx) if is_guarded and is_transform else tx
+
+
+def _built_aggregator(written: Any, path: str) -> aggregators.Aggregator:
+    known = aggregators.REGISTRY
+    return names.build(written, known, "aggregator", path, aggregators.Aggregator)
+
+
+def aggregator_of(run: Run) -> aggregators.Aggregator | None:
+    """Build the aggregator that a run's algorithm gets as an argument, if any."""
+    for name, kind in _argument_kinds(run).items():
+        if kind == "aggregator":
+            written = paths.expand(run.algorithm.arguments[name], name)
+            return _built_aggregator(written, f"algorithms.{run.label}.{name}")
+    return None
 
 
 def _updates(run: Run, argument: str, rate: Any, where: str) -> int:

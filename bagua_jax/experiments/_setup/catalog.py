@@ -25,6 +25,7 @@ from bagua_jax.experiments._setup import (
     optimizers,
     own_fields,
     round_length,
+    tolerance,
 )
 from bagua_jax.experiments._setup.algorithm_arguments import late, resolve_algorithm
 from bagua_jax.experiments._setup.building import (
@@ -174,9 +175,10 @@ def _warn_if_too_short(run: Run) -> None:
     name = round_length.argument(entry(run.algorithm.name)) or "local_steps"
     least = run.algorithm.arguments.get(name) or 1
     if run.steps < least:
+        length = f"{run.steps:,} step{'s' * (run.steps != 1)}"
         warn(
             f"algorithms.{run.label}: {name} is {least:,}, so {run.algorithm.name} has "
-            f"no effect in a run of {run.steps:,} steps. Use --steps {4 * least} or "
+            f"no effect in a run of {length}. Use --steps {4 * least} or "
             f"more, or {name}: {max(1, run.steps // 5)} in the config."
         )
 
@@ -205,6 +207,7 @@ def try_out(run: Run) -> None:
         _check_optimizer(run)
         optimizer_check.refuse(run)
         trace_step(chain, algorithm)
+        tolerance.check(run)
     _warn_if_too_short(run)
 
 

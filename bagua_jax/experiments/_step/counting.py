@@ -6,6 +6,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import (
@@ -21,12 +22,13 @@ from bagua_jax._internal.compiling import optimized_text
 from bagua_jax._internal.workarounds import late_devices
 from bagua_jax.experiments._config import own_code
 from bagua_jax.experiments._setup import building, catalog, personal, server
-from bagua_jax.experiments._step import scalars
+from bagua_jax.experiments._step import scalars, statistics
 from bagua_jax.experiments._step.devices import MAX_HOST_DEVICES
 from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.step import functions, model_state
 from bagua_jax.experiments.config.messages import describe_exception
 from bagua_jax.experiments.tasks import Task
+from bagua_jax.primitives import collectives
 
 _ANY_RATE = 1e-6
 WIRE_METRICS = (
@@ -100,7 +102,13 @@ def _lower(parts: RunParts, workers: Workers) -> jax.stages.Lowered:
     counted = at_any_rate(parts.of_cohort).with_task(_stand_in(parts.task))
     init, step = functions(counted, axis)
 
+    aggregator = building.aggregator_of(run)
+
     def mean(tree):
+        if aggregator:
+            rows = (collectives.all_gather(x, axis) for x in tree)
+            combined = [statistics.combined(aggregator, x) for x in rows]
+            return worker_local(optax.tree.cast_like(combined, tree), axis)
         return worker_local(
             primitives.exact_mean(tree, buckets.plan(tree), axis_name=axis), axis
         )

@@ -17,6 +17,7 @@ from bagua_jax._internal.jaxprs import sizes
 from bagua_jax._internal.patches.numpy_constants import enable_x64
 from bagua_jax._internal.system import target
 from bagua_jax.experiments._config import Run
+from bagua_jax.experiments._step import statistics
 from bagua_jax.experiments._step.devices import to_host
 from bagua_jax.experiments._step.program import Program, TrainState
 from bagua_jax.experiments.config.messages import Diverged, RunError
@@ -129,6 +130,7 @@ def measure(
     is_rising: bool = False,
     loss: float = math.inf,
     by_client: _scores.ByClient | None = None,
+    is_robust: bool = False,
 ) -> dict[str, Any]:
     """Evaluate a model on the test data.
 
@@ -147,6 +149,7 @@ def measure(
         loss: the training loss. If it is rising and not small, a NaN is an overflow
             too, unless the task has a metric ``loss`` that would show one.
         by_client: groups the average model's results by the test samples' clients.
+        is_robust: whether the median of the model states takes the place of their mean.
 
     Returns:
         ``eval/<name>`` for each metric of the task. If workers have their own
@@ -168,13 +171,19 @@ def measure(
         found = judge(params, test) if state is None else judge(params, test, state)
         return split(found)
 
-    state_mean, _, are_equal = _reduced(state)
+    def of_states(states):
+        mean, _, are_equal = _reduced(states)
+        if is_robust and not are_equal:
+            mean, _, _ = _reduced(statistics.middle(states))
+        return mean, are_equal
+
+    state_mean, are_equal = of_states(state)
     mean, distance, are_params_equal = (
         _reduced(params) if stacked else (params, 0, True)
     )
     are_all_scored = are_equal and are_params_equal
     if outer is not None:
-        scored = _reduced(outer)[0]
+        scored = _reduced(outer[0])[0], of_states(outer[1])[0]
         are_all_scored = are_all_scored and _are_close(scored, (mean, state_mean))
         mean, state_mean = scored
     means, scores = begin(mean, state_mean)

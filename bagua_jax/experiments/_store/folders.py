@@ -110,6 +110,9 @@ in the checkpoint."""
 OWN_MODELS = "own_models"
 """A summary has this key if its results are those of the clients' own models."""
 
+MEDIAN_STATE = "has_median_state"
+"""A summary has this key if its model has the median of the workers' statistics."""
+
 _STAMP_REGEX = re.compile(
     r"# bagua-jax (\S+), format (\d+), run (\w+)\r?$", re.MULTILINE
 )

@@ -25,6 +25,7 @@ from bagua_jax.experiments._step import (
     outer_model,
     own_models,
     reports,
+    statistics,
     stepping,
 )
 from bagua_jax.experiments._step.federated import Population
@@ -36,6 +37,7 @@ from bagua_jax.experiments._store import checkpoint, client_results, encodings
 from bagua_jax.experiments._store.folders import METRICS, TIMING, RunFolder
 from bagua_jax.experiments._store.integrity import Mark
 from bagua_jax.experiments._store.trackers import Log, _may_stop, track
+from bagua_jax.experiments._train import partition
 from bagua_jax.experiments._train.summary import SKIP_METRIC, summarize
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -115,7 +117,11 @@ class Member:
         self._by_client = ByClient(clients_of(data))
         self._scorer = own_models.scorer_of(run, task, self.source.feed, data)
         self._tracker_error: Exception | None = None
+        shares = partition.of(self.source.feed, data)
+        if self._ancestor and run.resume_from:
+            partition.require_same(self._ancestor.run, run, task, shares)
         if processes.is_first():
+            partition.record(run, shares)
             encodings.record(run, data)
             if self._scorer:
                 client_results.record_holders(run, self._scorer.holders.by_name())
@@ -280,9 +286,12 @@ class Member:
             return functools.partial(scorer.measure, self._judge, models, test)
         params, model = self._model(state)
         arguments = self._judge, params, test, model
-        stacked = self._program.stacked
         return functools.partial(
-            evaluation.measure, *arguments, stacked=stacked, outer=self._outer(state)
+            evaluation.measure,
+            *arguments,
+            stacked=self._program.stacked,
+            outer=self._outer(state),
+            is_robust=statistics.takes_median(self.run, self.parts.task),
         )
 
     def _outer(self, state: Any) -> tuple[Any, Any] | None:

@@ -13,6 +13,7 @@ from bagua_jax.experiments._config import Run, names
 from bagua_jax.experiments._costs.counted import Costs, stepwise
 from bagua_jax.experiments._reuse import ancestry
 from bagua_jax.experiments._setup import building, catalog
+from bagua_jax.experiments._step import statistics
 from bagua_jax.experiments._step.federated import Population
 from bagua_jax.experiments._step.own_models import Holders
 from bagua_jax.experiments._step.program import Program
@@ -23,6 +24,7 @@ from bagua_jax.experiments._step.stepping import Source
 from bagua_jax.experiments._store import series
 from bagua_jax.experiments._store.folders import (
     IS_OPTIMIZER,
+    MEDIAN_STATE,
     METRICS,
     OUTER_MODEL,
     OWN_MODELS,
@@ -86,6 +88,7 @@ def summarize(
         **({IS_OPTIMIZER: True} if _is_own_optimizer(run) else {}),
         **of_classes(final, source.feed.train),
         **({OUTER_MODEL: outer_path} if outer_path else {}),
+        **({MEDIAN_STATE: True} if statistics.takes_median(run, task) else {}),
         **_of_own_models(holders, population),
         "diverged": diverged,
         "train/loss_last_10": sum(losses) / len(losses) if losses else None,

@@ -13,7 +13,8 @@ import shlex
 import shutil
 import tempfile
 import warnings
-from collections.abc import Mapping
+import weakref
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +27,10 @@ from bagua_jax._internal.old_versions.runs import format_1
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup.data import split_seed
+from bagua_jax.experiments._step import statistics
 from bagua_jax.experiments._store import checkpoint, client_results, encodings, sealing
 from bagua_jax.experiments._store.checkpoint import Arrays
-from bagua_jax.experiments._store.folders import OUTER_MODEL, OWN_MODELS
+from bagua_jax.experiments._store.folders import MEDIAN_STATE, OUTER_MODEL, OWN_MODELS
 from bagua_jax.experiments._train.asynchronous import results
 from bagua_jax.experiments.config.messages import ConfigError, RunError, quote, unknown
 from bagua_jax.experiments.runs import _as_trained
@@ -36,6 +38,19 @@ from bagua_jax.experiments.tasks._owners import Name
 from bagua_jax.experiments.tasks._table_features import Encoding, encoding_of
 
 _KEY = r"""\[(\d+|'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")\]"""
+
+_read_last: dict[int, dict[str, Any]] = {}  # of one run, by its id
+
+
+def read_for(owner: Run) -> dict[str, Any]:
+    """Return the place for what all clients of a run need, such as its checkpoint.
+
+    It lasts as long as the run, or until the models of another one are read.
+    """
+    if id(owner) not in _read_last:
+        _read_last.clear()
+        weakref.finalize(owner, _read_last.pop, id(owner), None)
+    return _read_last.setdefault(id(owner), {})
 
 
 @dataclasses.dataclass(frozen=True)
@@ -47,12 +62,19 @@ class Trained:
         summary: its final numbers.
         is_stacked: whether each worker had its own parameters.
         client: whose model is read, if one is named.
+        read: what is read only once; see :func:`read_for`.
     """
 
     run: Run
     summary: Mapping[str, Any]
     is_stacked: bool
     client: Name | None = None
+    read: dict[str, Any] = dataclasses.field(default_factory=dict)
+
+    def _once[T](self, name: str, make: Callable[[], T]) -> T:
+        if name not in self.read:
+            self.read[name] = make()
+        return self.read[name]
 
     def arrays(self) -> tuple[Arrays, Arrays]:
         """Return the parameters and the model state, by their paths in each tree."""
@@ -62,7 +84,9 @@ class Trained:
         worker = self._worker()
         if self.summary.get("async"):
             return self._of_asynchronous_workers(folder)
-        step, arrays = checkpoint.newest(folder / "checkpoints")
+        step, arrays = self._once(
+            "checkpoint", lambda: checkpoint.newest(folder / "checkpoints")
+        )
         if step != self.summary["steps"]:
             raise RunError(
                 f"{folder}: the checkpoint of the last step, {self.summary['steps']}, "
@@ -83,10 +107,10 @@ class Trained:
     def tree(self, index: int) -> Any:
         """Return one result of :meth:`arrays` with the types of the task's tree."""
         arrays = self.arrays()[index]
+        if tasks._read_name(self.run.task).name == "table":  # it would read its file
+            return as_dicts(arrays)
         try:
-            task = self._task()
-            like = jax.eval_shape(task.params_and_state, jax.random.key(0))[index]
-            return _filled(like, arrays)
+            return _filled(self._once("shapes", self._shapes)[index], arrays)
         except Exception as error:  # the user's code may be gone, or half edited
             if all(re.fullmatch(f"({_KEY})*", path) for path in arrays):
                 return _with_lists(as_dicts(arrays))
@@ -137,6 +161,9 @@ class Trained:
             "train again."
         )
 
+    def _shapes(self) -> tuple[Any, Any]:
+        return jax.eval_shape(self._task().params_and_state, jax.random.key(0))
+
     def _task(self) -> tasks.Task:
         with warnings.catch_warnings(action="ignore"):  # the run has shown them
             return tasks.load(self.run.task)
@@ -158,7 +185,7 @@ class Trained:
                 folder = shutil.copytree(folder, Path(scratch, folder.name))
                 sealing.seal(self.run, folder)
             params, state = results.last_models(self.run, self._task(), folder)
-        return _mean(_by_path(params)), _mean(_by_path(state))
+        return _mean(_by_path(params)), self._scored(_by_path(state))
 
     def _worker(self) -> int | None:
         """Return the worker with the client's model; ``None`` if all have one."""
@@ -172,7 +199,7 @@ class Trained:
                 f"client: the results of {label} are of the mean of its workers' "
                 "models, which differ. Name no client to get that mean."
             )
-        clients = self.clients()
+        clients = self._once("clients", self.clients)
         if self.client is None and {*clients.values()} == {0}:
             return 0
         if self.client is None:
@@ -227,8 +254,8 @@ class Trained:
                 name: x.reshape(-1, *params[name].shape[1:]).astype(params[name].dtype)
                 for name, x in _below(path, arrays).items()
             }
-            return _mean(outer), _mean(_below(".at_exchange", arrays) or state)
-        state = _mean(state)
+            return _mean(outer), self._scored(_below(".at_exchange", arrays) or state)
+        state = self._scored(state)
         if run._needs_server or run.participation:
             if server := _below(".server[0]", arrays):  # it ended inside a round
                 return server, _below(".server[1]", arrays)
@@ -236,6 +263,11 @@ class Trained:
                 return _mean(params), state
         params = _schedule_free_average(params, arrays)
         return _mean(params) if self.is_stacked else params, state
+
+    def _scored(self, states: Arrays) -> Arrays:
+        """Combine the workers' model states, as the evaluation has."""
+        is_robust = self.summary.get(MEDIAN_STATE)
+        return _mean(statistics.middle(states) if is_robust else states)
 
 
 def _below(prefix: str, arrays: Arrays) -> Arrays:
@@ -268,7 +300,8 @@ def _by_path(tree: object) -> Arrays:
 
 def _leaf(x: np.ndarray) -> jax.Array | np.ndarray:
     """Make a JAX array, unless JAX would round it to 32 bits."""
-    return jnp.asarray(x) if jax.dtypes.canonicalize_dtype(x.dtype) == x.dtype else x
+    is_exact = jax.dtypes.canonicalize_dtype(x.dtype) == x.dtype
+    return jnp.asarray(x) if is_exact else x.copy()
 
 
 def _filled(like: object, arrays: Arrays) -> Any:

@@ -108,13 +108,16 @@ class Finished(NamedTuple):
             net.apply({"params": run.model(), **run.model("state")}, x, train=False)
         """
         from bagua_jax.experiments.runs import _as_trained
-        from bagua_jax.experiments.runs._trained import as_dicts
+        from bagua_jax.experiments.runs._trained import as_dicts, read_for
         from bagua_jax.experiments.tasks._modules import with_arrays
 
         parts = ("params", "state", "table") if into is None else ("params",)
         if part not in parts:
             raise unknown("model", part, parts, "part")
-        trained = dataclasses.replace(self._trained, client=client)
+        trained = self._trained
+        if client is not None:
+            read = read_for(self.run)
+            trained = dataclasses.replace(trained, client=client, read=read)
         with (
             names._without_imports(takes_installed=True),
             _as_trained.with_its_objects(self.run),

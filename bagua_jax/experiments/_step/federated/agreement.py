@@ -5,7 +5,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import ArrayLike
 
+from bagua_jax.aggregators import Aggregator
 from bagua_jax.compressors.numerics import all_finite
+from bagua_jax.experiments._step import statistics
 from bagua_jax.experiments._step.federated.parts import Part, is_key
 from bagua_jax.experiments._step.federated.roles import Role, Roles
 from bagua_jax.experiments._step.needs import AXIS
@@ -15,11 +17,21 @@ from bagua_jax.primitives.collectives import extrema
 _TOLERANCE = 1e-5  # optax passes a model as a difference, which each client rounds
 
 
-def average(rows: jax.Array, weights: ArrayLike | None = None) -> jax.Array:
+def average(
+    rows: jax.Array,
+    weights: ArrayLike | None = None,
+    aggregator: Aggregator | None = None,
+) -> jax.Array:
     """Average a leaf [m, ...] of the model's state; what is equal stays exact."""
     if not jnp.issubdtype(rows.dtype, jnp.number):
         return rows[0]
-    mean = jnp.average(rows, 0, weights)
+    if aggregator is None or not rows.size:
+        mean = jnp.average(rows, 0, weights)
+    elif jnp.iscomplexobj(rows):
+        parts = (statistics.combined(aggregator, x) for x in (rows.real, rows.imag))
+        mean = jax.lax.complex(*parts)
+    else:
+        mean = statistics.combined(aggregator, rows)
     mean = jnp.round(mean) if jnp.issubdtype(rows.dtype, jnp.integer) else mean
     return jnp.where((rows == rows[:1]).all(0), rows[0], mean.astype(rows.dtype))
 

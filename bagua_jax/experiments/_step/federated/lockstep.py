@@ -14,6 +14,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, branches
+from bagua_jax.experiments._setup import building
 from bagua_jax.experiments._step.federated import old_models
 from bagua_jax.experiments._step.federated.agreement import average, find_unequal
 from bagua_jax.experiments._step.federated.parts import Tree, pick
@@ -98,7 +99,7 @@ class Lockstep:
             if leaf.mean_of and not roles.is_hosted:
                 new = jnp.average(arrays[leaf.mean_of], 0, weights).astype(x.dtype)
             elif leaf.role is Role.AVERAGED:
-                new = average(x, weights)
+                new = average(x, weights, building.aggregator_of(roles.run))
             elif leaf.role is Role.SERVER and leaf.rows:
                 new = x[0]
             return jnp.broadcast_to(new, x.shape)

@@ -244,7 +244,9 @@ class Round:
                 case Role.SERVER:
                     return rows[0]
                 case Role.AVERAGED:
-                    return average(rows, facts.weight)
+                    return average(
+                        rows, facts.weight, building.aggregator_of(self._run)
+                    )
                 case Role.PARTS:
                     return rows
             return old

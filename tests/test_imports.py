@@ -250,6 +250,7 @@ INTERNALS = {
     r"(jax\._src|jaxlib).*": {
         "_internal.jaxprs.forms",
         "_internal.workarounds.late_devices",
+        "_internal.patches.cpu_backend",
         "_internal.patches.gloo_address",
         "_internal.patches.loaded_programs",
         "_internal.patches.numpy_constants",

@@ -15,6 +15,7 @@ from typing import Any
 import jax
 
 from bagua_jax._internal import warning
+from bagua_jax._internal.patches import cpu_backend
 from bagua_jax.processes import addresses, coordinator
 
 _SILENT_SECONDS = 60  # of waiting for other processes
@@ -57,8 +58,8 @@ def meet(value: Any = None) -> list:
         if (waited := time.monotonic() - began) > patience:
             late, patience = [k for k, x in enumerate(keys) if x not in found], math.inf
             warning.warn(
-                "local_training: with background=True every process must call it. "
-                f"This one is still waiting for the processes {late}."
+                "every process must call local_training with background=True, or make "
+                f"its Rounds. This one is still waiting for the processes {late}."
             )
         time.sleep(min(1.0, 0.002 + waited / 10))  # Ctrl-C would not end a barrier
     return [json.loads(found[key]) for key in keys]
@@ -68,7 +69,9 @@ def _join(store: Any, count: int) -> list:
     # Gloo names a group in the store by its device ids, so no id is used twice.
     earlier = [d for (s, _), own in _joined.items() if s is store for d in own]
     ids = [d.local_hardware_id for d in earlier if d in d.client.local_devices()]
-    used = 1 + max(ids) if ids else len(jax.local_devices(backend="cpu"))
+    used = (
+        1 + max(ids) if ids else cpu_backend.first_device().client.local_device_count()
+    )
     hosts, used = zip(*meet([socket.gethostname(), used]), strict=True)
     address, first = _address(len(set(hosts))), max(used)
     with coordinator.without_cpu_topology(meet):

@@ -62,7 +62,8 @@ def without_cpu_topology(meet: Callable[[], Any]) -> Iterator[None]:
     if index == 0:
         for folder in ("cpu:local_topology", "cpu:global_topology"):
             entries.update(client.key_value_dir_get_bytes(folder))
-        if not entries:
+        platforms = (jax.config.values["jax_platforms"] or "cpu").split(",")
+        if not entries and "cpu" in platforms:
             raise _changed("its CPU devices are not in the coordinator's store")
     for key in entries:
         client.key_value_delete(key)

@@ -8,6 +8,7 @@ import jax
 import numpy as np
 
 from bagua_jax import Workers, planning
+from bagua_jax._internal.patches import cpu_backend
 from bagua_jax.experiments._config import ExperimentConfig, Run
 from bagua_jax.experiments._setup import catalog, own_fields
 from bagua_jax.experiments._setup.data import inputs
@@ -72,7 +73,7 @@ class Place(NamedTuple):
         axis_name = ("node", "local") if self.hierarchy else "workers"
         if self.cluster:
             return Workers.abstract(self.shape, axis_name)
-        host = jax.devices("cpu")
+        host = cpu_backend.devices()
         if len(host) < self.workers:
             raise ConfigError(
                 f"workers: {self.workers} workers need {self.workers} host devices, "

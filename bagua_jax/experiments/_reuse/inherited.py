@@ -15,6 +15,7 @@ import optax
 from jax.tree_util import keystr
 
 from bagua_jax._internal.extra_args import accepting, extra_args
+from bagua_jax._internal.patches import cpu_backend
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup import building, catalog, optimizers
@@ -128,6 +129,7 @@ def _steps_read(
     run: Run, task: Task, params: optax.Params, advanced: set[str]
 ) -> set[float]:
     """Return the steps at which an update reads the schedule, if leaves have grown."""
+    cpu_backend.require()  # for the callback
     counts = set()
 
     def schedule(count):

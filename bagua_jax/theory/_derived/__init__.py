@@ -20,6 +20,7 @@ from collections.abc import Iterator, Sequence
 import jax
 import numpy as np
 
+from bagua_jax._internal.patches import cpu_backend
 from bagua_jax._internal.patches.numpy_constants import enable_x64
 from bagua_jax._internal.warning import warn
 from bagua_jax.theory._derived import conditioning, edge, rounds, traffic
@@ -118,8 +119,7 @@ def reading(caller: str) -> Iterator[set[str]]:
 def _on_the_cpu() -> contextlib.AbstractContextManager[object]:
     """Choose the CPU: a TPU has no full float64, and a GPU gives other last bits."""
     if jax.default_backend() != "cpu":
-        with contextlib.suppress(RuntimeError):  # JAX_PLATFORMS leaves the CPU out
-            return jax.default_device(jax.local_devices(backend="cpu")[0])
+        return jax.default_device(cpu_backend.first_device())
     return contextlib.nullcontext()
 
 

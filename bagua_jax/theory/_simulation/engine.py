@@ -17,6 +17,7 @@ from numpy.typing import ArrayLike
 from bagua_jax._internal import arguments, structures
 from bagua_jax._internal.extra_args import GradientFn, accepting, extra_args
 from bagua_jax._internal.jaxprs import draws
+from bagua_jax._internal.patches import cpu_backend
 from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.products import in_full_precision
@@ -191,6 +192,8 @@ class Simulation:
 
     def _parts(self) -> Iterator[tuple[int, Any]]:
         """Yield each part's first replica, and its records [part, n, T + 1, ...]."""
+        if self._blocks:  # they call back
+            cpu_backend.require()
         train = independent("simulate", self._train)
         inputs = self._inputs(0)
         with _drawn.watching(self._seed, 0) as graphs, _DRAW(object()):

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from importlib import resources
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from bagua_jax._internal.patches import cpu_backend
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.entries import Entry, Example
 from bagua_jax.experiments._setup.examples import EXAMPLES, SPECIAL_CASES
@@ -132,7 +133,7 @@ def measure(
     params = {
         name: jax.ShapeDtypeStruct(shape, jnp.float32) for name, shape in shapes.items()
     }
-    place = Workers.devices(workers, devices=jax.devices("cpu"))
+    place = Workers.devices(workers, devices=cpu_backend.devices())
     counted = count(row.algorithm, row.options, params, place)
     return {
         "bytes_per_worker": counted.bytes_per_worker,

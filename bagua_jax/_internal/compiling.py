@@ -62,6 +62,18 @@ def optimized_text(
     return _cached(key, lowered, options).as_text()
 
 
+def compile_alone(lowered: Any) -> Any:
+    """Compile a program that is only read, even if no other process compiles it.
+
+    On GPUs, XLA would divide the autotuning among all processes, and wait for them. Do
+    not run the result, because each process may have chosen other kernels.
+    """
+    if not jax.distributed.is_initialized() or jax.default_backend() == "tpu":
+        return lowered.compile()
+    lowered = getattr(lowered, "lowered", lowered)  # the wrappers of Equinox and NNX
+    return lowered.compile({"xla_gpu_shard_autotuning": False})
+
+
 def forget_compiled() -> None:
     """Clear the cache of :func:`compile_once`, whose programs keep a backend alive."""
     _programs.clear()

@@ -75,8 +75,10 @@ def audit(
 
     Args:
         plain_compiled: the step without this library, as
-            ``jax.jit(step).lower(*args).compile()``. A lowered step is compiled; the
-            text of the optimized HLO gives no memory and no axes. With ``cluster``:
+            ``jax.jit(step).lower(*args).compile()``. A lowered step is compiled. Pass
+            that if only one of several processes audits, because on GPUs its own
+            ``compile()`` would wait for the others. The text of the optimized HLO gives
+            no memory and no axes. With ``cluster``:
             ``jax.jit(step).trace(*args)``, on an ``AbstractMesh`` with as many devices
             as the cluster. Consecutive devices of the mesh are in one node.
         new_compiled: the changed step, in the same form.

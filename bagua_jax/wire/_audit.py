@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import jax
 
+from bagua_jax._internal.compiling import compile_alone
 from bagua_jax._internal.in_optax import PLACEMENTS
 from bagua_jax.wire._axes import bytes_by_axis, mesh_of
 from bagua_jax.wire._stacks import Frame, stacks
@@ -195,7 +196,7 @@ def _read(step: Any) -> tuple[str, int | None, dict[str, int]]:
     if isinstance(step, str):
         return step, None, {}
     step = step.lower() if isinstance(step, jax.stages.Traced) else step
-    step = step.compile() if hasattr(step, "compile") else step
+    step = compile_alone(step) if hasattr(step, "compile") else step
     step = getattr(step, "compiled", step)  # the wrappers of Equinox and NNX
     if not hasattr(step, "as_text"):
         raise TypeError(

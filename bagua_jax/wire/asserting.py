@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from bagua_jax._internal.arguments import require
+from bagua_jax._internal.compiling import compile_alone
 from bagua_jax._internal.text.columns import show
 from bagua_jax.wire.base import Nodes, WireCount
 from bagua_jax.wire.hlo import count
@@ -128,7 +129,7 @@ def _to_wire_count(program: Any, args: Sequence[Any] | None, shares: Any, trips:
             "their shapes."
         )
     if hasattr(program, "compiler_ir"):
-        program = program.compile()  # type: ignore[union-attr]
+        program = compile_alone(program)
     if isinstance(program, WireCount):
         require(
             not (shares or trips),

@@ -337,11 +337,11 @@ def _describe(
     return request, program, digest.hexdigest()[:40]
 
 
-# Since jax 0.12 XLA replaces small all-reduces by its own kernels, which its link model
-# cannot time. NCCL's collectives can be timed.
+# From jax 0.11.2, XLA replaces small all-reduces by its own kernels, which its link
+# model cannot time. NCCL's collectives can be timed.
 _FORCE_NCCL_OPTIONS = (
     {"xla_gpu_experimental_use_collective_kernels": ""}
-    if jax.__version_info__ >= (0, 12)
+    if jax.__version_info__ >= (0, 11, 2)
     else {}
 )
 _CACHE_FORMAT = 3  # format of cache entries; a new number invalidates old ones

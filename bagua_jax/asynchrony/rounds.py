@@ -8,12 +8,14 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
-from jax.sharding import NamedSharding
+from jax.sharding import Mesh, NamedSharding
 
 from bagua_jax import primitives
 from bagua_jax.asynchrony import events
 from bagua_jax.asynchrony.replica import Replica
+from bagua_jax.processes import _own_devices
 from bagua_jax.training.workers import Workers
 
 __all__ = ["Exchange", "Rounds", "make_exchange"]
@@ -100,6 +102,10 @@ class Rounds:
     thread may call collectives, because two threads that call them in different orders
     deadlock.
 
+    An accelerator runs one program at a time, so a local step would wait for a round
+    there. The rounds therefore run on the hosts' CPUs, over gloo, and the algorithm's
+    state is in the hosts' memory. Each round copies the model to the host and back.
+
     Args:
         replica: this worker's replica.
         tx: a weight-side algorithm over ``workers.axis_name``, such as
@@ -112,8 +118,8 @@ class Rounds:
             worker hangs or a link is cut, the next local step fails.
 
     Raises:
-        ValueError: if a process has several of the workers' devices, or if XLA has a
-            single thread on CPU.
+        ValueError: if a process has several of the workers' devices, if XLA has a
+            single thread on CPU, or if a host has no private address for gloo.
         RuntimeError: from the next local step, or at the end, if a round fails.
         TimeoutError: likewise, if a round does not end within ``timeout_s``.
 
@@ -154,6 +160,9 @@ class Rounds:
                 "Set the environment variable NPROC=2 before JAX starts."
             )
         self.worker = own[0]
+        self._accelerator = _own_accelerator(workers)
+        if self._accelerator:
+            workers = _on_cpus(workers)
         self._replica, self._workers, self._log = replica, workers, log
         self._interval_s, self._timeout_s = interval_s, timeout_s
         self._wake, self._stopped = threading.Event(), threading.Event()
@@ -241,7 +250,7 @@ class Rounds:
             self._stopped.set()
 
     def _run_round(self, snapshot: Any, finished: bool) -> tuple[Any, Any, bool]:
-        flag = jnp.asarray(float(finished))
+        flag = np.float32(finished)
         models, flags = (
             self._stack_over_workers(snapshot),
             self._stack_over_workers(flag),
@@ -256,6 +265,8 @@ class Rounds:
                 "why), or a link was cut. Restart all workers from their checkpoints."
             ) from error
         own = jax.tree.map(lambda x: x.addressable_data(0)[0], correction)
+        if self._accelerator:
+            own = jax.device_put(jax.device_get(own), self._accelerator)
         return carry, own, is_last
 
     def _stack_over_workers(self, tree: Any) -> Any:
@@ -263,12 +274,37 @@ class Rounds:
         mesh, n = self._workers.mesh, self._workers.num_workers
         assert mesh is not None
         sharding = NamedSharding(mesh, self._workers.spec)
+        if self._accelerator:  # a copy, which waits for no program
+            tree = jax.device_get(tree)
+        (device,) = sharding.addressable_devices
         return jax.tree.map(
             lambda x: jax.make_array_from_single_device_arrays(
-                (n, *x.shape), sharding, [x[None]]
+                (n, *x.shape), sharding, [jax.device_put(x[None], device)]
             ),
             tree,
         )
+
+
+def _own_accelerator(workers: Workers) -> Any:
+    """Return this process's device of the workers; ``None`` if it is a CPU."""
+    assert isinstance(workers.mesh, Mesh)
+    device = workers.mesh.local_devices[0]
+    return None if device.platform == "cpu" else device
+
+
+def _on_cpus(workers: Workers) -> Workers:
+    """Give each worker a CPU device of its process, which no other program uses."""
+    assert isinstance(workers.mesh, Mesh)
+    if workers.mesh.is_multi_process:
+        try:
+            cpus = _own_devices.of_all_processes(1)
+        except ValueError as error:
+            raise ValueError(f"Rounds: they run on CPUs, but {error}") from None
+    else:
+        cpus = _own_devices.of_this_process(1)
+    of_process = {cpu.process_index: cpu for cpu in cpus}
+    chosen = [of_process[device.process_index] for device in workers.mesh.devices.flat]
+    return Workers.devices(workers.shape, workers.axis_name, devices=chosen)
 
 
 def _xla_thread_count() -> int:

@@ -7,11 +7,13 @@ calls :func:`run`. Started alone, the program trains alone.
 processes and later worlds load it. A config has the same step in every world. In your
 loop, ``ahead=`` compiles the step for one worker fewer in the background, and later
 worlds skip ``init`` unless resizing needs its values. With jaxlib before 0.12.1, every
-process compiles the programs that are unsafe to load; see docs/install.md.
+process compiles the programs that are unsafe to load; see docs/install.md. On GPUs,
+later worlds load programs only if all hosts share the folder of the logs.
 
 **Errors.** An error counts as a broken connection only if XLA raised it, with a status
 code that a network can cause. On CPUs under Linux the worker also checks its
-connections, so a failed callback is the program's error.
+connections, so a failed callback is the program's error. On GPUs, an ``INTERNAL`` error
+is the program's unless XLA names its collectives.
 
 **Cancelling collectives on GPUs (untried).** The settings below also need JAX's
 heartbeats to time out, which takes three times ``--silent-after``, and one call of

@@ -1,11 +1,13 @@
 """Tell a broken connection between workers from an error of the program.
 
 The decision rests on the error's type and on the state of the connections. The words of
-a message are the user's, and prove nothing.
+a message may be the user's, and prove nothing. Only on GPUs, whose connections cannot
+be watched, does XLA's own first line count.
 """
 
 import contextlib
 import os
+import re
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,19 +21,30 @@ Connection = tuple[int, Any]
 # XLA begins each message with a status code of abseil.
 _FROM_NETWORK = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "ABORTED", "CANCELLED"}
 _FROM_EITHER = {"UNKNOWN", "INTERNAL", "FAILED_PRECONDITION"}
+# From nccl_errors.h, nccl_communicator.cc and gpu_cliques.cc of XLA, and its CPU side.
+_OF_COLLECTIVES = re.compile(r"nccl|gloo|incarnation id|coordination", re.IGNORECASE)
 _ESTABLISHED = b"\1"  # the first byte of Linux's TCP_INFO
 
 
-def is_from_network(error: BaseException, peers: set[Connection] | None) -> bool:
+def is_from_network(
+    error: BaseException, peers: set[Connection] | None, uses_nccl: bool = False
+) -> bool:
     """Return whether a lost connection can have caused an error, or one of its causes.
 
     Args:
         error: an exception of the training function.
         peers: the connections of the collectives; ``None`` if they are not known.
+        uses_nccl: whether the workers have joined, and are GPUs.
     """
     codes = {*map(_status_code, _causes(error))}
     if codes & _FROM_NETWORK:
         return True
+    if uses_nccl:  # the text of a failed callback begins on a later line
+        return any(
+            _status_code(cause) in _FROM_EITHER
+            and _OF_COLLECTIVES.search(str(cause).partition("\n")[0])
+            for cause in _causes(error)
+        )
     # A failed callback has the same codes as a failed collective.
     return bool(codes & _FROM_EITHER) and (peers is None or not peers <= connections())
 

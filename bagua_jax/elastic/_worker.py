@@ -33,7 +33,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import processes, saving
-from bagua_jax._internal.patches import gloo_address, shared_programs
+from bagua_jax._internal.patches import shared_programs
 from bagua_jax._internal.system import heap
 from bagua_jax._internal.system.children import CRASHED, free_addresses
 from bagua_jax.elastic import _errors
@@ -41,7 +41,14 @@ from bagua_jax.elastic._copies import Copies, Copy, distribute
 from bagua_jax.elastic._copy_files import Mark
 from bagua_jax.elastic._hosts import LINE
 from bagua_jax.elastic._membership import Pace
-from bagua_jax.processes import addresses, coordinator, devices, joining
+from bagua_jax.processes import (
+    _joint_cache,
+    _listening,
+    addresses,
+    coordinator,
+    devices,
+    joining,
+)
 from bagua_jax.training.loops import Loop, spec_leaves
 from bagua_jax.training.workers import Workers
 
@@ -318,12 +325,14 @@ def serve[T](
     while True:
         line.next_world()
         error, text, result, backend = "", "", None, None
-        is_from_network, watched = False, None
+        is_from_network, watched, uses_nccl = False, None, False
         shared_programs.enter(line.entry.world)
         try:
             line.peers = _join_world(line.entry, workers)
             if len(line.entry.members) == 1 or (line.peers and devices.are_cpus()):
                 watched = line.peers
+            else:
+                uses_nccl = jax.default_backend() == "gpu"
             backend = weakref.ref(jax.extend.backend.get_backend())
             line.report(None)
             result = work(line)
@@ -336,7 +345,7 @@ def serve[T](
             # Keep only text, because a traceback refers to frames, which hold arrays.
             error = f"{type(caught).__name__}: {caught}"[:1000]
             text = traceback.format_exc()
-            is_from_network = _errors.is_from_network(caught, watched)
+            is_from_network = _errors.is_from_network(caught, watched, uses_nccl)
             line.tell(traceback=text)  # at once, because gloo may abort this process
         result = None
         is_in_use = shared_programs.is_busy()
@@ -518,10 +527,11 @@ def _join_world(entry: Entry, workers: int | None) -> set[tuple[int, Any]]:
         (options["coordinator_bind_address"],) = free_addresses(1)
     # Beside GPUs, CPU devices count the bytes of workers that share a GPU.
     jax.config.update("jax_num_cpu_devices", local_workers)
-    if devices.are_cpus():
-        gloo_address.listen_on(addresses.towards(entry.address))
-        gpus = None
-    else:
+    # NCCL chooses once, so a world on one host must allow for hosts that join later.
+    is_one_host = bool(addresses.loopback(entry.address))
+    _listening.listen_on(addresses.towards(entry.address), is_one_host=is_one_host)
+    gpus = None
+    if not devices.are_cpus():
         gpus = devices.own_gpus(local_workers, entry.peers.index(entry.rank))
     joining.bypass_proxy(entry.address)
     jax.distributed.initialize(
@@ -534,6 +544,8 @@ def _join_world(entry: Entry, workers: int | None) -> set[tuple[int, Any]]:
         shutdown_timeout_seconds=5,
         **options,
     )
+    if devices.may_use_gpus():
+        _joint_cache.drop_unless_shared()
     groups = jax.devices(), devices.evenly(workers or count)
     before = _errors.connections()
     # Connect now and not after compiling, because connecting to a dead process takes

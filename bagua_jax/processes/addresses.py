@@ -19,6 +19,7 @@ __all__ = [
     "listening",
     "loopback",
     "resolve",
+    "route_to",
     "split",
     "towards",
 ]
@@ -207,12 +208,22 @@ def towards(address: str) -> str:
         >>> towards("127.0.0.1:9000")
         '127.0.0.1'
     """
+    own = route_to(address)
+    return own if is_private(own) and not os.environ.get(INTERFACE) else listening()
+
+
+def route_to(address: str) -> str:
+    """Return the address from which this host reaches ``host:port``, even if public.
+
+    Raises:
+        OSError: if the name does not resolve, or there is no route.
+    """
     host, port = split(address)
+    host = resolve(host)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect((host, port))
-        own = probe.getsockname()[0]
-    return own if is_private(own) and not os.environ.get(INTERFACE) else listening()
+        probe.connect((host, port))  # this sends nothing
+        return probe.getsockname()[0]
 
 
 def explain(error: OSError, host: str, port: int) -> str:

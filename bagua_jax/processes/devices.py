@@ -8,7 +8,7 @@ import jax
 from bagua_jax._internal.system import accelerators
 from bagua_jax._internal.system.accelerators import visible_gpus
 
-__all__ = ["are_cpus", "evenly", "own_gpus", "visible_gpus"]
+__all__ = ["are_cpus", "evenly", "may_use_gpus", "own_gpus", "visible_gpus"]
 
 # With one of these variables, each process of a host may see other GPUs.
 _LIMITED_BY = (*accelerators.GPU_LISTS, "NVIDIA_VISIBLE_DEVICES", "SLURM_LOCALID")
@@ -20,6 +20,13 @@ def are_cpus() -> bool:
     if platforms := jax.config.values["jax_platforms"]:  # JAX sets this on TPUs
         return platforms.split(",")[0] == "cpu"
     return not (accelerators.has_gpu_plugin() and visible_gpus() != 0)
+
+
+def may_use_gpus() -> bool:
+    """Return whether JAX will start a backend for GPUs, even if not as its default."""
+    if platforms := jax.config.values["jax_platforms"]:
+        return bool({*platforms.split(",")} - {"cpu", "tpu"})
+    return not are_cpus()
 
 
 def own_gpus(count: int, local: int) -> list[int] | None:

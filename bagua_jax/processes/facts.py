@@ -12,7 +12,7 @@ from typing import Any
 
 from bagua_jax.processes import coordinator
 
-__all__ = ["code_identity", "compare", "differences", "environment"]
+__all__ = ["code_identity", "compare", "differences", "environment", "gather"]
 
 _TIMEOUT_MS = 60_000  # how long to wait for the slowest process
 _MAX_DIFFERENCES = 5  # a message lists at most this many differences
@@ -91,7 +91,16 @@ def compare(facts: Mapping[str, Any]) -> str:
         f"process {me} on host {socket.gethostname()} differs from process 0: {found}. "
         "Start all with the same code, versions and settings."
     )
-    store.key_value_set(f"bagua_jax/verdicts/{me:09}", verdict if found else "same")
-    store.wait_at_barrier("bagua_jax/compared", _TIMEOUT_MS)
-    verdicts = sorted(store.key_value_dir_get("bagua_jax/verdicts/"))
-    return next((text for _, text in verdicts if text != "same"), "")
+    return next(filter(None, gather("verdicts", verdict if found else "")), "")
+
+
+def gather(subject: str, text: str) -> list[str]:
+    """Return the text of each process, without starting a backend.
+
+    Every process must call it, and a subject can be used once per coordinator.
+    """
+    store, me = coordinator.store()
+    store.key_value_set(f"bagua_jax/{subject}/{me:09}", json.dumps(text))
+    store.wait_at_barrier(f"bagua_jax/has_{subject}", _TIMEOUT_MS)
+    entries = sorted(store.key_value_dir_get(f"bagua_jax/{subject}/"))
+    return [json.loads(value) for _, value in entries]

@@ -7,10 +7,12 @@ from typing import Any
 import jax
 
 from bagua_jax._internal import warning
-from bagua_jax._internal.patches import gloo_address, loaded_programs
+from bagua_jax._internal.patches import loaded_programs
 from bagua_jax._internal.system import stopping, windows
 from bagua_jax.processes import (
+    _joint_cache,
     _leaving,
+    _listening,
     addresses,
     coordinator,
     devices,
@@ -162,12 +164,9 @@ def start(
             "number of processes."
         )
     own_facts: dict[str, Any] = {"workers": num_workers}
-    if spare_devices and not devices.are_cpus():  # the background's exchange uses gloo
-        address = addresses.listening(place.process.hosts, place.coordinator)
-        gloo_address.listen_on(address)
-    if devices.are_cpus():
-        # Raises if this host has no usable address.
+    if spare_devices or devices.are_cpus():  # raises if gloo has no usable address
         addresses.listening(place.process.hosts, place.coordinator)
+    if devices.are_cpus():
         # NPROC sets the number of XLA's threads. With fewer than two threads per
         # device, collectives can deadlock on CPUs. The number also decides how
         # matrix products are split, which changes their last bits. So it must not
@@ -263,7 +262,9 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
     would run different programs, whose collectives hang or sum unrelated values.
 
     The coordinator listens only on the address to which the others connect, unless
-    ``coordinator_bind_address`` or ``JAX_COORDINATOR_BIND_ADDRESS`` names another.
+    ``coordinator_bind_address`` or ``JAX_COORDINATOR_BIND_ADDRESS`` names another. Gloo
+    and NCCL listen only on loopback and private addresses. On GPUs, JAX's compilation
+    cache is turned off unless all processes see the same folder.
 
     Args:
         facts: values that must be equal in all processes, by name.
@@ -271,17 +272,18 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
 
     Raises:
         ValueError: in every process, if any process differs from process 0; the message
-            has that process's number, and the names and values that differ. In process
-            0, if its address is not a ``host:port`` on which this host can listen, or
-            is a public address (unless ``BAGUA_JAX_NETWORK=closed``).
+            has that process's number, and the names and values that differ. Likewise if
+            a process has no private address for its collectives. In process 0, if its
+            address is not a ``host:port`` on which this host can listen, or is a public
+            address (unless ``BAGUA_JAX_NETWORK=closed``).
         ConnectionError: if the processes cannot be joined, but a new attempt may
             succeed: the coordinator's port is in use, or some processes are missing.
         RuntimeError: as ``jax.distributed.initialize``, if it was called before, or if
             JAX was used before.
 
     Communication:
-        Through the coordinator: the facts of process 0, and one result per process. No
-        program is compiled.
+        Through the coordinator: the facts of process 0, and five short texts per
+        process. No program is compiled.
 
     Example (in each of two processes that know their number)::
 
@@ -307,14 +309,13 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
             roll_call.call(roll_call.listen(bind), count, seconds, address)
         else:
             roll_call.meet(address, index, count, seconds)
-        is_chosen = os.environ.get(addresses.INTERFACE) or addresses.loopback(address)
-        if is_chosen and devices.are_cpus():
-            gloo_address.listen_on(addresses.listening(1, address))
     _has_started_joining = True
     try:
         with stopping.keeping_sigterm("processes.initialize"):
             jax.distributed.initialize(**options)
         found = process_facts.compare(process_facts.environment() | dict(facts or {}))
+        if not (found := found or _listening.choose_together()):
+            _joint_cache.drop_unless_shared()
     except jax.errors.JaxRuntimeError as error:
         raise ConnectionError(
             "processes.initialize: the processes could not be "

@@ -39,6 +39,26 @@ def test_an_error_of_xla_is_found_behind_one_of_the_program(kind):
     assert _errors.is_from_network(error, None)
 
 
+@pytest.mark.parametrize(
+    ("text", "is_network"),
+    [
+        ("INTERNAL: NCCL operation ncclGroupEnd() failed: remote process exited", True),
+        ("INTERNAL: closed by peer. Last NCCL error (maybe unrelated): remote", True),
+        ("FAILED_PRECONDITION: NcclCommunicator aborted", True),
+        ("FAILED_PRECONDITION: Incarnation id 7 is stale", True),
+        ("DEADLINE_EXCEEDED: Barrier timed out", True),
+        (GLOO, True),
+        ("INTERNAL: CUDA error: CUDA_ERROR_ILLEGAL_ADDRESS", False),
+        ("INTERNAL: Autotuning failed for HLO: %fusion", False),
+        ("UNKNOWN: CUDNN_STATUS_EXECUTION_FAILED", False),
+        ("INTERNAL: CpuCallback error calling callback: Traceback\n  NCCL", False),
+    ],
+)
+def test_on_gpus_only_errors_of_collectives_are_the_networks(text, is_network):
+    error = JaxRuntimeError(text)
+    assert _errors.is_from_network(error, None, uses_nccl=True) == is_network
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_a_failed_callback_is_the_programs_error_while_all_connections_hold():
     def fail(x):

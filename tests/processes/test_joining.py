@@ -14,7 +14,6 @@ import jax
 import pytest
 
 from bagua_jax import processes
-from bagua_jax._internal.patches import gloo_address
 from bagua_jax.processes import (
     addresses,
     coordinator,
@@ -425,7 +424,6 @@ def test_initialize_listens_only_on_the_coordinators_address(monkeypatch, source
 
     monkeypatch.setattr(roll_call, "call", call)
     monkeypatch.setattr(jax.distributed, "initialize", stop)
-    monkeypatch.setattr(gloo_address, "listen_on", lambda address: None)
     monkeypatch.setattr(joining, "_has_started_joining", False)
     with pytest.raises(InterruptedError):
         processes.initialize(**options)

@@ -66,11 +66,12 @@ def expect_no_accelerator() -> None:
     """
     none = not any(any(Path("/dev").glob(name)) for name in _ACCELERATOR_GLOBS)
     if none and sys.platform.startswith("linux") and find_spec("libtpu"):
-        _set_unless_given("JAX_PLATFORMS", "cpu")
+        set_for_this_host("JAX_PLATFORMS", "cpu")
     logging.getLogger("jax._src.xla_bridge").addFilter(_should_log)
 
 
-def _set_unless_given(name: str, value: str) -> None:
+def set_for_this_host(name: str, value: str) -> None:
+    """Set a variable unless it is set; jobs on other hosts will not inherit it."""
     if name not in os.environ:
         os.environ[name] = value
         _set_for_this_host[name] = value

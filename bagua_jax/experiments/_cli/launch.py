@@ -231,9 +231,10 @@ def _supervise_elastic(
         policy.start_within,
         command.leave_within,
     )
-    # Fix the number of XLA's threads (NPROC), because it affects the rounding of sums.
-    options: dict[str, Any] = {"env": {"NPROC": str(2 * workers)}, "say": _notify}
-    options["seats"] = seats
+    options: dict[str, Any] = {"say": _notify, "seats": seats}
+    # On CPUs, the number of XLA's threads affects the rounding of sums.
+    if accelerators.kind() == "cpu":
+        options["env"] = {"NPROC": str(2 * workers)}
     with contextlib.ExitStack() as stack:
         if command.listen or command.join:
             options |= _open_socket(command, stack)

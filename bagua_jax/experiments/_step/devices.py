@@ -18,7 +18,7 @@ from bagua_jax.experiments._config import Conditions, ExperimentConfig, keywords
 from bagua_jax.experiments._jobs import recovery, slurm, supervise
 from bagua_jax.experiments._setup import own_fields
 from bagua_jax.experiments.config.messages import ConfigError, RunError
-from bagua_jax.processes import launchers
+from bagua_jax.processes import _listening, launchers
 from bagua_jax.processes.devices import are_cpus, evenly
 from bagua_jax.processes.joining import HEARTBEAT_SECONDS, SLOW_LINK_SECONDS
 
@@ -50,7 +50,7 @@ def prepare(config: ExperimentConfig) -> None:
         usual = SLOW_LINK_SECONDS if config.background else HEARTBEAT_SECONDS
         limit = config.heartbeat_seconds or usual
         if config._is_by_rounds:  # it must not depend on the number of processes
-            os.environ.setdefault("NPROC", "2")
+            fix_threads(2)
         process = find_process()
         slots = slots_of(config, process.count, process.hosts) if process else 1
         join_processes(slots, facts_of(config), heartbeat_seconds=limit)
@@ -310,9 +310,10 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
     """
     if config.where == "devices":
         config = own_fields.widest(config)
+        _listening.choose_alone()
     is_few = config.taking <= MAX_HOST_DEVICES
     if config.where != "simulate" and config._is_by_rounds:
-        os.environ.setdefault("NPROC", str(2 * _cores()))
+        fix_threads(2 * _cores())
         _set_host_devices(config.taking if is_few else _cores())
     elif config.where != "simulate" and (are_cpus() or is_few):
         request_host_devices(config.taking)
@@ -331,8 +332,17 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
 def request_host_devices(count: int) -> None:
     """Make host devices for workers that run at the same time."""
     # Ask for two threads per device. With fewer, collectives on CPUs can deadlock.
-    os.environ.setdefault("NPROC", str(2 * count))
+    fix_threads(2 * count)
     _set_host_devices(count)
+
+
+def fix_threads(count: int) -> None:
+    """Set the number of XLA's threads if CPUs train, unless the user has set it.
+
+    On GPUs the same variable would limit the threads of the compiler.
+    """
+    if are_cpus():
+        os.environ.setdefault("NPROC", str(count))
 
 
 def _set_host_devices(count: int) -> None:

@@ -4,6 +4,7 @@ import collections
 import contextlib
 import functools
 import itertools
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 _Ends = Iterator[list[tuple[Run, dict[str, Any] | RunError]]]
 """Lists of runs that have ended together, each with its summary or its error."""
+_RETRY_SECONDS = 1.0  # between two looks at runs that another command trains
 
 
 def display_names(runs: Sequence[Run]) -> dict[Path, str]:
@@ -186,7 +188,10 @@ def replace_old_runs(
 
 
 def train_runs(runs: Sequence[Run], console) -> list[RunError]:
-    """Train runs, several at once if possible; return an error for each failure."""
+    """Train runs, several at once if possible; return an error for each failure.
+
+    Runs that another command is training come last: it finishes them, or leaves them.
+    """
     from bagua_jax.experiments._setup.data import inputs
     from bagua_jax.experiments._step import scalars
     from bagua_jax.experiments._train import batched, checks, progress
@@ -194,6 +199,7 @@ def train_runs(runs: Sequence[Run], console) -> list[RunError]:
     kinds: dict[str, list[Run]] = {}
     failures: list[RunError] = []
     waiting: set[Path] = set()
+    in_use: list[Run] = []
 
     def note_failure(error: RunError) -> None:
         if failures:  # a traceback holds the state of its run, so keep only the first
@@ -205,7 +211,7 @@ def train_runs(runs: Sequence[Run], console) -> list[RunError]:
     for run in sorted(runs, key=_by_data):
         if (run.folder / SUMMARY).exists():
             end = _train_single(run)  # repairs damaged files
-            if isinstance(end, RunError):
+            if isinstance(end, RunError) and not _is_in_use(end):
                 note_failure(end)
         else:
             waiting.add(run.folder)
@@ -226,22 +232,55 @@ def train_runs(runs: Sequence[Run], console) -> list[RunError]:
         _note_programs(parts, fields)
     names = display_names(runs)
     tally = progress.Tally(console, finished, len(runs))
+
+    def note_end(run: Run, end: dict[str, Any] | RunError) -> None:
+        if isinstance(end, RunError):
+            note_failure(end)
+        if end:  # only the first process has the summary
+            tally.add(names[run.folder], _result(end))
+
     for label, parts in itertools.groupby(_failed_last(groups), lambda x: x[0].label):
         for own in parts:
             alike = kinds[batched.kind(own[0])]
             for ended in _train_kind(alike, waiting, inputs.task_of(own[0]), console):
                 for run, end in ended:
-                    if isinstance(end, RunError):
-                        note_failure(end)
-                    if end:  # only the first process has the summary
-                        tally.add(names[run.folder], _result(end))
+                    if _is_in_use(end):
+                        in_use.append(run)
+                    else:
+                        note_end(run, end)
                 if tally.is_due:
                     tally.show(label)
         tally.show(label)
+    for run, end in _train_when_free(in_use, console):
+        note_end(run, end)
+        if tally.is_due or run is in_use[-1]:
+            tally.show(run.label)
     if firsts and inputs.has_several_programs(firsts[0]):
         reason = "each seed was compiled separately, because its data change the task"
         _note(firsts[0], reason)
     return failures
+
+
+def _is_in_use(end: dict[str, Any] | RunError) -> bool:
+    """Return whether a run has not begun, because another command has its folder."""
+    from bagua_jax import processes
+
+    cause = end.__cause__ if isinstance(end, RunError) else None
+    # Of joined processes only the first would know, and all must do the same.
+    return isinstance(cause, folders.InUse) and processes.count() == 1
+
+
+def _train_when_free(
+    runs: Sequence[Run], console
+) -> Iterator[tuple[Run, dict[str, Any] | RunError]]:
+    """Wait for each run's folder; take its result, or continue it if it has none."""
+    if runs:
+        console.print(f"waiting for another command, which has {len(runs)} of the runs")
+    for run in runs:
+        while _is_in_use(end := _train_single(run, _log(console))):
+            supervise.beat("waiting", run.label)
+            time.sleep(_RETRY_SECONDS)
+        yield run, end
 
 
 def _result(end: dict[str, Any] | RunError) -> str:
@@ -297,7 +336,9 @@ def _train_batched(runs: Sequence[Run], grid: "Grid", task: "Task", console) -> 
     for batch in [runs] if reason else batched.batches(runs):
         cause = reason
         ends = None
-        if len(batch) > 1 and not reason:
+        if len(batch) > 1 and any((run.folder / SUMMARY).exists() for run in batch):
+            cause = "another command has finished some of them"
+        elif len(batch) > 1 and not reason:
             bar = console if console.is_terminal else _log(console)
             try:
                 with attempts.training(batch):
@@ -386,11 +427,16 @@ def _train_single(
     run: Run, console=None, grid: "Grid | None" = None
 ) -> dict[str, Any] | RunError:
     """Train one run; return its summary, or why it failed."""
+    from bagua_jax import processes
     from bagua_jax.experiments._setup.data import inputs
     from bagua_jax.experiments._train import progress, train
 
     task = data = None
     try:
+        if processes.count() == 1 and run.folder.exists():
+            # If it is in use, load no data, and add no failure to its log.
+            with contextlib.suppress(OSError), folders.locked(run.folder):
+                pass
         with attempts.training([run]):
             with failing([run]):
                 inputs.task_of(run)  # its module may set the precision of all runs

@@ -157,6 +157,17 @@ def kind() -> str:
     return "gpu" if may_use_gpus and visible_gpus() != 0 else "cpu"
 
 
+def may_be_used() -> bool:
+    """Return whether a child process may compute on other devices than CPUs.
+
+    Unlike :func:`kind`, it allows for every plugin of JAX.
+    """
+    if chosen := os.environ.get("JAX_PLATFORMS", "").partition(",")[0]:
+        return chosen != "cpu"
+    has_plugin = find_spec("jax_plugins") or metadata.entry_points(group="jax_plugins")
+    return bool(has_plugin) or kind() != "cpu"
+
+
 def _tpu_models() -> list[int]:
     """Return the PCI device ID of each TPU chip of this host."""
     found = []
@@ -293,6 +304,12 @@ def for_separate_programs(
         )
     memory = _memory_share(count, len(groups), say)
     return [{variable: groups[k % len(groups)]} | memory for k in range(count)]
+
+
+def for_one_process() -> Environment:
+    """Give a process the first of the GPUs that a command may divide."""
+    index = int((_listed(LOCAL_IDS) or ["0"])[0])
+    return for_separate_programs(index + 1, 1, lambda message: None)[index]
 
 
 def _groups(ids: list[str], each: int) -> list[str]:

@@ -1,9 +1,11 @@
 """Shared parts of the supervisors of child processes. Nothing here imports jax."""
 
 import contextlib
+import ctypes
 import os
 import signal
 import socket
+import sys
 import time
 
 CRASHED = 3
@@ -45,6 +47,13 @@ def free_addresses(count: int, host: str = "127.0.0.1") -> list[str]:
             probe.bind((host, 0))
         ports = [probe.getsockname()[1] for probe in probes]
     return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for port in ports]
+
+
+def die_with_parent() -> None:
+    """On Linux, let the kernel kill this process when its parent exits."""
+    if sys.platform.startswith("linux"):
+        pr_set_pdeathsig = 1
+        ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
 
 
 def kill_group(pid: int) -> None:

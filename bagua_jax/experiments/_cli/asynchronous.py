@@ -19,6 +19,7 @@ import tyro
 
 from bagua_jax._internal.system import durable, windows
 from bagua_jax._internal.system.children import free_addresses
+from bagua_jax.experiments._cli.lifecycle import errands
 from bagua_jax.experiments._cli.shared import base
 from bagua_jax.experiments._cli.shared.terminal import interruptible
 from bagua_jax.experiments._config import Run, require_ranges
@@ -40,7 +41,7 @@ from bagua_jax.experiments.config.messages import ConfigError, Diverged, RunErro
 _SECRET_VARIABLE = "BAGUA_JAX_SECRET"
 _PROGRESS_SECONDS = 0.5  # seconds between two checks of a run's progress
 # XLA threads per process. The number is fixed because it affects the rounding of sums.
-_XLA_THREADS = "2"
+_XLA_THREADS = 2
 # Flags that affect the results of a run.
 _DECISIVE = ("compressor", "interval", "pace", "seconds", "staleness_bound")
 _DECISIVE += ("quorum", "grace")
@@ -120,20 +121,16 @@ class AsyncCommand(base.OnConfig):
 
 def main(command: AsyncCommand) -> int:
     """Train the runs of a config one after the other, or run a single worker."""
-    os.environ.setdefault("NPROC", _XLA_THREADS)
+    from bagua_jax.experiments._step import devices
+
+    devices.fix_threads(_XLA_THREADS)
     config = command.experiment
     if command.worker is not None:
         return _run_worker(command)
     windows.refuse("async", ConfigError)
-
-    from bagua_jax.experiments._step import devices
-
     devices.stay_on_cpus()
 
-    from bagua_jax.experiments._reuse import questions
     from bagua_jax.experiments._setup import catalog, own_optimizers
-    from bagua_jax.experiments._setup.data import inputs
-    from bagua_jax.experiments._train import checks
     from bagua_jax.experiments._train.asynchronous.setting import require_suitable
 
     chosen = catalog.resolve(own_fields.shared(config, "async"))
@@ -152,9 +149,35 @@ def main(command: AsyncCommand) -> int:
         chosen = chosen[:1]
     for run in chosen:
         require_suitable(run, _make_setting(command))
-    task, data = inputs.task_of(config), inputs.data_of(config)
+    errands.run(_check_runs, command, chosen)
     console = base.console()
-    checks.try_out(chosen, task, data, console.print)
+    failed = False
+    for run in chosen:
+        folder = _run_folder(run, command)
+        require_writable(folder)
+        try:
+            with locked(folder):
+                run, state = errands.run(_open_run, command, run, folder)
+                if state == "reported":
+                    continue
+                if state != "finished":
+                    _run_workers(command, run, folder, console, state == "interrupted")
+                errands.run(_save_report, command, run, folder)
+        except (RunError, OSError) as error:
+            failed = True
+            base.complain(f"{folder.name}: {error}", base.FAILED)
+    return base.FAILED if failed else 0
+
+
+def _check_runs(command: AsyncCommand, chosen: Sequence[Run]) -> None:
+    """Try the task out, and refuse stored runs that need a decision of the user."""
+    from bagua_jax.experiments._reuse import questions
+    from bagua_jax.experiments._setup.data import inputs
+    from bagua_jax.experiments._train import checks
+
+    task = inputs.task_of(command.experiment)
+    data = inputs.data_of(command.experiment)
+    checks.try_out(chosen, task, data, base.console().print)
     for run in chosen:
         checks.require_no_facts(run, task, "async")
     questions.require_answers(
@@ -163,33 +186,17 @@ def main(command: AsyncCommand) -> int:
         reuse=command.reuse,
         takes_duplicate=False,
     )
-    failed = False
-    for run in chosen:
-        folder = _run_folder(run, command)
-        require_writable(folder)
-        try:
-            with locked(folder):
-                run, state = _open_run(command, run, folder, console)
-                if state == "reported":
-                    continue
-                if state != "finished":
-                    _run_workers(command, run, folder, console, state == "interrupted")
-                _save_report(command, run, task, data, folder, console)
-        except (RunError, OSError) as error:
-            failed = True
-            base.complain(f"{folder.name}: {error}", base.FAILED)
-    return base.FAILED if failed else 0
 
 
 _State = Literal["new", "interrupted", "finished", "reported"]
 """State of a run: "finished" when all workers are done, "reported" after its report."""
 
 
-def _open_run(
-    command: AsyncCommand, run: Run, folder: Path, console
-) -> tuple[Run, _State]:
+def _open_run(command: AsyncCommand, run: Run, folder: Path) -> tuple[Run, _State]:
     """Create or open the folder of a run; return the run and its state."""
     from bagua_jax.experiments._reuse import decisions
+
+    console = base.console()
 
     def say(message: str) -> None:
         console.print(f"{folder.name}: {message}", soft_wrap=True)
@@ -211,7 +218,7 @@ def _open_run(
         return run, "reported"
     if fault:
         say(f"{fault}; it is created again.")
-    state = _recover_state(run, folder, console)
+    state = _recover_state(command, run, folder)
     decisions.record(run)
     if state != "finished":
         warning = async_flags.record(folder, flags, continues=state == "interrupted")
@@ -240,7 +247,7 @@ def _report_fault(run: Run, folder: Path) -> str | None:
     return metrics.differ_from(mark) or metrics.fault or metrics.mended or None
 
 
-def _recover_state(run: Run, folder: Path, console) -> _State:
+def _recover_state(command: AsyncCommand, run: Run, folder: Path) -> _State:
     """Infer the state of a run from the files of its workers.
 
     If the run must start from the beginning, the old files are moved away.
@@ -250,6 +257,9 @@ def _recover_state(run: Run, folder: Path, console) -> _State:
     from bagua_jax.experiments._setup.data import inputs
     from bagua_jax.experiments._store import checkpoint
     from bagua_jax.experiments._train.asynchronous import records
+
+    del command  # every errand gets it
+    console = base.console()
 
     def say(message: str) -> None:
         console.print(f"{folder.name}: {message}", soft_wrap=True)
@@ -471,7 +481,9 @@ def _run_workers(
 
     def all_programs(attempt: int) -> list[supervise.Program]:
         addresses = free_addresses(n)
-        resumes = _recover_state(run, folder, console) != "new" if attempt else resume
+        resumes = resume
+        if attempt:
+            resumes = errands.run(_recover_state, command, run, folder) != "new"
         return [program(worker, addresses, resumes) for worker in range(n)]
 
     def programs_of(worker: int):
@@ -525,9 +537,11 @@ def _show_latest_step(folder: Path, run: Run, show) -> None:
         show(steps[-1]["step"], steps[-1]["train/loss"], rate, "worker 0")
 
 
-def _save_report(command: AsyncCommand, run, task, data, folder: Path, console) -> None:
+def _save_report(command: AsyncCommand, run: Run, folder: Path) -> None:
+    """Evaluate the workers' models, write the summary, and print it."""
     from bagua_jax.experiments._reports.quality import stalled
     from bagua_jax.experiments._reports.terminal import Table
+    from bagua_jax.experiments._setup.data import inputs
     from bagua_jax.experiments._store import integrity
     from bagua_jax.experiments._train.asynchronous import results
     from bagua_jax.experiments._train.asynchronous.replay import (
@@ -537,6 +551,9 @@ def _save_report(command: AsyncCommand, run, task, data, folder: Path, console) 
     from bagua_jax.experiments._train.summary import of_classes
     from bagua_jax.experiments.runs import finished
 
+    task = inputs.task_of(run)
+    data = inputs.data_of(run)
+    console = base.console()
     metrics = list(results.averaged(run, task, data, folder))
     staleness = results.staleness(run, folder)
     last = metrics[-1]

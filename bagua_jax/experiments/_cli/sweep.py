@@ -13,6 +13,7 @@ import tyro
 
 from bagua_jax._internal.system import windows
 from bagua_jax.experiments import _config as configs
+from bagua_jax.experiments._cli.lifecycle import errands
 from bagua_jax.experiments._cli.run import headline
 from bagua_jax.experiments._cli.shared import base, task_flags
 from bagua_jax.experiments._cli.sweeps import (
@@ -121,12 +122,14 @@ def execute(command: SweepCommand) -> base.Outcome:
     from bagua_jax.experiments._step import devices
 
     is_quiet = False
+    is_check_here = command.check and command.launcher == "processes"
+    uses_devices = command.launcher == "here" or command.part or is_check_here
     if is_joined and command.part and not command.check:
         from bagua_jax import processes
 
         devices.prepare(widest)
         is_quiet = not processes.is_first()
-    elif (command.launcher == "here" or command.part) and not command.report_only:
+    elif uses_devices and not command.report_only:
         devices.prepare_host_devices(widest)
         devices.warn_of_unused_gpus()
     else:
@@ -236,8 +239,10 @@ def execute(command: SweepCommand) -> base.Outcome:
         sweep_runs.trace_first(runs[0])
     own_configs = [singles[run.folder] for run in runs if is_joined]
     places = [run.folder for run in runs]
-    sweep_runs.require_answers(runs, **answers)
-    runs = sweep_runs.replace_old_runs(runs, console, **flags)
+    if command.launcher == "processes":
+        runs = errands.run(_judge_with_its_code, command, runs, answers, flags)
+    else:
+        runs = _judge(runs, answers, flags)
     found.update(zip(places, runs, strict=True))
     if command.launcher == "slurm":
         return base.Outcome(_submit(command, config, runs, own_configs, console))
@@ -254,6 +259,22 @@ def execute(command: SweepCommand) -> base.Outcome:
     if len(failures) < len(runs):
         tables.write(config, grid, runs, console, command.better)
     return _outcome([*found.values()], failures)
+
+
+def _judge(
+    runs: Sequence[Run], answers: Mapping[str, bool], flags: Mapping[str, bool]
+) -> list[Run]:
+    """Refuse runs that need a decision, replace outdated ones, and return all runs."""
+    sweep_runs.require_answers(runs, **answers)
+    return sweep_runs.replace_old_runs(runs, base.console(), **flags)
+
+
+def _judge_with_its_code(command: SweepCommand, *arguments: Any) -> list[Run]:
+    """Call :func:`_judge` in a process that has not loaded a submission's modules."""
+    words = ["sweep", command.config]
+    words += ["--reuse"] * command.reuse + ["--overwrite"] * command.overwrite
+    with submission.with_its_code(words):
+        return _judge(*arguments)
 
 
 def runs_of(command: SweepCommand) -> list[Run]:

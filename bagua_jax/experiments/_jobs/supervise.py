@@ -10,7 +10,6 @@ program are one team; each worker of asynchronous pairs is a team of its own.
 """
 
 import contextlib
-import ctypes
 import faulthandler
 import os
 import signal
@@ -29,6 +28,7 @@ from bagua_jax._internal.system.children import (
     backoff_s,
     clock,
     describe_exit,
+    die_with_parent,
     kill_group,
 )
 from bagua_jax.experiments._config import require_ranges
@@ -66,9 +66,7 @@ def tie() -> None:
             but the parent of this process is not that supervisor.
     """
     faulthandler.register(signal.SIGUSR2)  # writes a stack trace to the log
-    if sys.platform.startswith("linux"):
-        pr_set_pdeathsig = 1
-        ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
+    die_with_parent()
     # The parent also differs if the supervisor has already exited.
     if os.environ.get(_SUPERVISOR_ENV) != str(os.getppid()):
         raise ConfigError(

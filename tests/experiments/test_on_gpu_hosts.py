@@ -12,7 +12,8 @@ import os
 import jax, jax.numpy as jnp, numpy as np
 from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
-from bagua_jax.algorithms import algorithm, local_sgd
+from bagua_jax.algorithms import local_sgd
+from bagua_jax.entries import algorithm
 from bagua_jax.experiments.tasks import Data, Task
 
 kernel = Primitive("kernel_for_chips")
@@ -139,7 +140,7 @@ WITHOUT_CPU = {
     "simulate": LIBRARY,
     "start_from": STARTED,
     "list": "list bytegrad",
-    "what-if": "what-if quadratic --cluster 2x2",
+    "what-if": "what-if quadratic --cluster 2x2 --network 10gbit",
     "tune": "tune quadratic --algorithms gradient_allreduce --workers 2",
 }
 

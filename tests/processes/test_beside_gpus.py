@@ -262,3 +262,49 @@ def test_rounds_leave_the_gpus_to_the_local_steps():
         assert found["model"] == pytest.approx([30] * 3, rel=1e-5)
         assert found["platform"] == "gpu"
         assert not [x for x in found["programs"] if "step" in x or "init" in x]
+
+
+ELASTIC = """
+import os, signal, sys
+import jax, jax.numpy as jnp
+from pathlib import Path
+from bagua_jax import Workers, elastic
+from bagua_jax._internal.patches import shared_programs
+
+shared_programs.share(Path("programs"))  # the stand-in's gloo needs its marks
+if sys.argv[1] == "own":  # as on hosts without a shared file system
+    jax.config.update("jax_compilation_cache_dir", f"cache-{os.getpid()}")
+
+def train(world):
+    print(world.count, "workers, cache", jax.config.jax_enable_compilation_cache)
+    workers = Workers.devices(world.count)
+    step = lambda x, one: x + jax.lax.pmean(one, "workers")
+    ones = workers.stack(jnp.ones(1))
+    loop = workers.loop(lambda: jnp.zeros(()), step, inputs=(ones,))
+    state = world.begin(loop)
+    for k in world.steps(20):
+        state = jax.block_until_ready(loop.step(state, ones))
+        world.keep(state)
+        if k == 10 and world.rank == 1 and not os.path.exists("died"):
+            open("died", "w").close()
+            os.kill(os.getpid(), signal.SIGKILL)
+    print("ends at", float(state.addressable_data(0)), os.environ["NCCL_SOCKET_IFNAME"])
+
+elastic.run(train)
+"""
+
+
+@pytest.mark.release
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("cache", ["shared", "own"])
+def test_each_world_of_an_elastic_run_checks_its_cache(tmp_path, cache):
+    env = newcomer.environment(chip="gpu") | {"JAX_PLATFORMS": "standin"}
+    line = "launch --elastic 2:2 --restarts 2 --silent-after 600 --"
+    words = [sys.executable, "-m", "bagua_jax.experiments", *line.split()]
+    words += [sys.executable, "-c", ELASTIC, cache]
+    done = subprocess.run(
+        words, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=600
+    )
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.count(f"2 workers, cache {cache == 'shared'}") == 2, done.stdout
+    assert "ends at 20.0 lo" in done.stdout

@@ -81,6 +81,39 @@ def test_the_next_run_resumes_from_the_checkpoint(
     assert found == (pytest.approx(expected, rel=0.02) if name == "pmap" else expected)
 
 
+@pytest.mark.release
+def test_nnx_resumes_exactly_with_the_state_of_its_exchange(saver, tmp_path):
+    nnx = pytest.importorskip("flax.nnx")
+    workers = workers_on(4)
+    names = run(
+        CHECKPOINTS.code("nnx"),
+        nnx=nnx,
+        optax=optax,
+        NamedSharding=jax.NamedSharding,
+        P=jax.P,
+        mesh=workers.mesh,
+        workers=workers,
+        saver=saver,
+        algorithm=powersgd(rank=1, axis_name="data"),
+        make_model=lambda: nnx.Linear(64, 64, rngs=nnx.Rngs(0)),
+        loss_fn=lambda model, x: ((model(x) - jax.numpy.sin(x)) ** 2).mean(),
+    )
+    batch = jax.random.normal(jax.random.key(0), (256, 64))
+    batch = jax.device_put(batch, jax.NamedSharding(workers.mesh, jax.P("data")))
+
+    def train(both):
+        return [float(names["step"](*both, batch)) for _ in range(4)]
+
+    both = names["make_model_and_optimizer"]()
+    train(both)
+    names["save"](tmp_path / "state", *both)
+    expected = train(both)
+    assert train(names["restore"](tmp_path / "state")) == expected
+    forgetful = names["restore"](tmp_path / "state")
+    forgetful[1].kept = names["make_model_and_optimizer"]()[1].kept
+    assert train(forgetful) != expected
+
+
 def test_numpy_saves_a_state_with_a_random_key(tmp_path):
     state = {"key": jax.random.key(7), "w": jax.numpy.arange(3.0)}
     names = run(CHECKPOINTS.code("numpy"), path=tmp_path / "state.npz", state=state)

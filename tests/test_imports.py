@@ -306,7 +306,7 @@ PATCHES = "bagua_jax._internal.patches"
 _OF_JAX = re.compile(r"(jax|jaxlib|flax|optax)(\.|$)")
 # Calls that change the process for good, and attributes that read a frame's variables.
 _CHANGING = re.compile(
-    r"register_(serialization_state|canonicalize_value_handler)|_check_vma"
+    r"register_(serialization_state|canonicalize_value_handler)|_check_vma|backends"
     r"|f_locals|getclosurevars|getargvalues"
 )
 

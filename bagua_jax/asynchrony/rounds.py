@@ -304,7 +304,8 @@ def _on_cpus(workers: Workers) -> Workers:
         cpus = _own_devices.of_this_process(1)
     of_process = {cpu.process_index: cpu for cpu in cpus}
     chosen = [of_process[device.process_index] for device in workers.mesh.devices.flat]
-    return Workers.devices(workers.shape, workers.axis_name, devices=chosen)
+    shape: Any = workers.shape
+    return Workers.devices(shape, workers.axis_name, devices=chosen)
 
 
 def _xla_thread_count() -> int:

@@ -55,6 +55,7 @@ def execute(
     selected = selection.select(runs, command.by)
     command = dataclasses.replace(command, by=selected.by)
     command = compare_axes.with_own_samples(command, selected.runs)
+    command = compare_axes.with_tokens(command, selected.runs)
     tasks = compare_question.by_task(command, selected.runs)
     comparisons = []
     for task, runs in tasks.items():

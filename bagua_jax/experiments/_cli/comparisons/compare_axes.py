@@ -80,6 +80,26 @@ def with_own_samples(
     return with_axis(command, fields[0]) if fields else command
 
 
+def with_tokens(command: CompareCommand, runs: Sequence[Finished]) -> CompareCommand:
+    """Let ``tokens`` be the axis ``samples``, which tables and figures call so.
+
+    In ``--panel``, a field of that name comes first if the runs vary it.
+    """
+    in_panel = Panel.read(command.panel).axis == "tokens"
+    if in_panel:
+        grid = Grid(seeds.grouped(runs))
+        in_panel = not any(x in grid.fields for x in grid.matches("tokens"))
+    if not (in_panel or "tokens" in command.against):
+        return command
+    if not any(totals.sample_unit(run) == "tokens" for run in runs):
+        flag = "--panel" if in_panel else "--against"
+        raise ConfigError(f"{flag}: these runs count no tokens. Use samples.")
+    if "tokens" in command.against:
+        against = ("samples" if x == "tokens" else x for x in command.against)
+        command = dataclasses.replace(command, against=(*dict.fromkeys(against),))
+    return with_axis(command, "samples") if in_panel else command
+
+
 def on_the_clock(command: CompareCommand, runs: Sequence[Finished]) -> CompareCommand:
     """Let ``seconds`` in the flags be simulated, if all runs have a clock.
 

@@ -25,6 +25,7 @@ _Axis = Literal[
     "uplink+downlink",
     "rounds",
     "samples",
+    "tokens",
 ]
 _SPAN = re.compile(r"end|epoch|round|step|\s*\d*\.?\d+\s*%\s*")
 
@@ -45,9 +46,9 @@ class CompareCommand:
         against: Horizontal axes of the figure. `bytes` are sent between peers; `uplink`
             and `downlink` are a worker's bits to and from a server, as papers count.
             `rounds` are exchanges that each need the one before. `samples` are those of
-            all workers, or their tokens. `seconds` are measured, or simulated if all
-            runs have a clock. If a run has a server, the default has `uplink` and
-            `downlink` in place of `bytes`.
+            all workers; a language task has `tokens`. `seconds` are measured, or
+            simulated if all runs have a clock. If a run has a server, the default has
+            `uplink` and `downlink` in place of `bytes`.
         network: Also predict the training time on a network: a bandwidth per node such
             as 100mbit, with a latency 100mbit@5ms, a preset, or a file; see
             docs/networks.md. Several, as in 1gbit,10gbit, make `network` a field.

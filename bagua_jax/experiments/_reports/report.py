@@ -18,6 +18,7 @@ from bagua_jax.experiments._reports.html import page
 from bagua_jax.experiments._reports.quality import percent, rounding
 from bagua_jax.experiments._reports.quality.curves import (
     ended_above,
+    scored_model,
     trailing_median,
     visible,
     words,
@@ -366,20 +367,37 @@ def _draw_figures(
     title, found = f"{config.experiment}: {title}", []
     for axis, name in axes.items():
         unit = "rounds" if in_rounds and axis == "steps" else axis
+        absent = {
+            result.label: reason
+            for result in results
+            if (reason := _why_absent(result, axis, seconds, on_links))
+        }
         curves = [
             _make_curve(
                 result, i, unit, metric, seconds.get(result.label), on_links
             )._replace(color=color[result.found.label])
             for i, result in enumerate(results)
-            if axis == "steps"
-            or (axis == "bytes" and _traffic(result.found, on_links))
-            or (axis == "seconds" and seconds.get(result.label) is not None)
+            if result.label not in absent
         ]
         if curves:
             paths = [folder / f"loss_vs_{axis}.{suffix}" for suffix in ("png", "svg")]
-            found.append(Figure(paths, title, name, metric_name, curves))
+            model = scored_model([x.found for x in results if x.label not in absent])
+            notes = [f"{label}: {reason}" for label, reason in absent.items()]
+            found.append(Figure(paths, title, name, metric_name, curves, model, notes))
     draw_all(found[0], found[1:])
     return [path for figure in found for path in figure.paths]
+
+
+def _why_absent(
+    result: Result, axis: str, seconds: Mapping[str, np.ndarray | None], on_links: bool
+) -> str:
+    """Say why a run has no curve against an axis; empty if it has one."""
+    if axis == "seconds" and seconds.get(result.label) is None:
+        return "no predicted time"
+    if axis != "bytes" or _traffic(result.found, on_links):
+        return ""
+    is_counted = totals.of(result.found, "uplink+downlink" if on_links else "bytes")
+    return "sends nothing" if is_counted else "bytes are not counted"
 
 
 def _make_curve(

@@ -102,9 +102,9 @@ def draw(
             _label_metric(row[0], aligned, key, layout if key == metric else _DEFAULT)
         for panel, axis in zip(panels[1], shown, strict=True):
             _label_axis(panel, aligned, axis, between, layout)
-        # A curve may be missing on an axis whose cost it lacks.
+        # A curve may be missing on an axis whose cost it lacks, or say that it is 0.
         legends = [panel.get_legend_handles_labels() for panel in panels[1]]
-        handles, labels = max(legends, key=lambda legend: len(legend[1]))
+        handles, labels = max(legends, key=lambda x: (len(x[1]), len("".join(x[1]))))
         columns = legend_columns(labels, figure)
         figure.legend(handles, labels, loc="outside lower center", ncols=columns)
         figure.suptitle(drawable(title))
@@ -185,6 +185,8 @@ def _plot(
         name = _legend(setting, layout, is_alone, style.details.get(setting.name, ""))
         if not recorded.any():  # a logarithmic axis hides it
             name += " (0 in all records)"
+        if len(at) and not kept.any():
+            name += f" (0 {costs.headers(setting.runs)[axis]})"
         look = style.look([*color].index(setting.name), color[setting.name])
         if layout.theory:  # only its lines are dashed
             look |= theory_lines.MEASURED

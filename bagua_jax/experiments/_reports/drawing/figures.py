@@ -22,6 +22,7 @@ STYLE = str(Path(str(resources.files("bagua_jax.experiments"))) / "bagua.mplstyl
 ON_PAPER = {"font.size": 8, "legend.fontsize": 7, "savefig.dpi": 300}
 ON_PAPER |= {"xtick.labelsize": 7, "ytick.labelsize": 7}
 _MAX_MARKERS = 10
+_LETTER_INCHES = 0.08
 _MARKERS = "os^DvP<X>*"
 _ROUNDING = 1e-3  # a loss that is negative by a larger share of its maximum has a sign
 
@@ -167,6 +168,12 @@ def drawable(title: str) -> str:
     """Return a title in which dollar signs are text, unless they enclose a formula."""
     title = spoken(title)
     return title.replace("$", r"\$") if formula_error(title) else title
+
+
+def wrapped(title: str, figure: Any) -> str:
+    """Break a title of 10 points into at most four lines that fit a figure."""
+    letters = int(figure.get_figwidth() / _LETTER_INCHES)
+    return textwrap.fill(spoken(title), letters, max_lines=4, placeholder=" ...")
 
 
 def legend_columns(labels: Sequence[str], figure: Any) -> int:

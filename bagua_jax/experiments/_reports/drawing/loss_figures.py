@@ -51,6 +51,8 @@ class Figure(NamedTuple):
         axis: label of the horizontal axis, which is logarithmic for bytes.
         metric: label of the second vertical axis.
         curves: one per run.
+        model: what was evaluated, such as ``the clients' own models``.
+        absent: for each run without a curve, an entry of the legend that says why.
     """
 
     paths: list[Path]
@@ -58,14 +60,19 @@ class Figure(NamedTuple):
     axis: str
     metric: str
     curves: list[Curve]
+    model: str
+    absent: Sequence[str] = ()
 
     def draw(self) -> None:
         """Write the files."""
         with figures.styled(_SETTINGS):
             figure, panels = figures.subplots(1, 2)
-            columns = figures.legend_columns([c.label for c in self.curves], figure)
-            rows = math.ceil(len(self.curves) / columns)
-            figure.set_figheight(figure.get_figheight() + 0.22 * rows)
+            labels = [*(curve.label for curve in self.curves), *self.absent]
+            columns = figures.legend_columns(labels, figure)
+            rows = math.ceil(len(labels) / columns)
+            title = figures.wrapped(self.title, figure)
+            further = _LINE_INCHES * title.count("\n")
+            figure.set_figheight(figure.get_figheight() + 0.22 * rows + further)
             for label, style, (at, raw, smooth), judged, color in self.curves:
                 look = figures.line_style(style, color)
                 panels[0].plot(at, smooth, **look, label=label)
@@ -73,6 +80,8 @@ class Figure(NamedTuple):
                 panels[0].plot(at, raw, **look | faint)
                 marker = "o" if judged.shape[1] <= _MAX_MARKERS else ""
                 panels[1].plot(*judged, **look, marker=marker)
+            for label in self.absent:
+                panels[0].plot([], [], linestyle="none", label=label)
             for panel, name in zip(panels, ("training loss", self.metric), strict=True):
                 panel.set(xlabel=self.axis, ylabel=name)
                 if "bytes" in self.axis.partition("\n")[0]:
@@ -82,14 +91,15 @@ class Figure(NamedTuple):
             panels[0].set_title(
                 "Mean loss of the workers, with its running median", y=1
             )
-            panels[1].set_title("Evaluation of the averaged or outer model", y=1)
-            figure.suptitle(drawable(self.title), fontsize=10)
-            _arrange(figure, figure.legend(loc="lower center", ncols=columns))
+            panels[1].set_title(f"Evaluation of {self.model}", y=1)
+            figure.suptitle(drawable(title), fontsize=10)
+            legend = figure.legend(loc="lower center", ncols=columns)
+            _arrange(figure, legend, _ABOVE_INCHES + further)
             for path in self.paths:
                 figure.savefig(path, **_OPTIONS.get(path.suffix, {}))
 
 
-def _arrange(figure: Any, legend: Any) -> None:
+def _arrange(figure: Any, legend: Any, above: float) -> None:
     """Fit two panels between their texts; matplotlib's layouts triple the time."""
     width, height = figure.get_size_inches()
     bottom = legend.get_window_extent().y1 / figure.dpi + _BELOW_INCHES
@@ -98,7 +108,7 @@ def _arrange(figure: Any, legend: Any) -> None:
         labels = (panel.bbox.x0 - panel.yaxis.get_tightbbox().x0) / figure.dpi
         left = k * width / 2 + labels + _LEFT_INCHES
         right = (k + 1) * width / 2 - _RIGHT_INCHES
-        inches = left, bottom, right - left, height - _ABOVE_INCHES - bottom
+        inches = left, bottom, right - left, height - above - bottom
         panel.set_position(np.divide(inches, [width, height] * 2))
         # Otherwise each file would measure all ticks again, to place these labels.
         panel.xaxis.set_label_coords(0.5, -_TICKS_INCHES / inches[3])

@@ -66,6 +66,7 @@ from bagua_jax.experiments._reuse import decisions
 from bagua_jax.experiments._setup import server
 from bagua_jax.experiments._setup.plans import chosen_plan
 from bagua_jax.experiments._store import origin, series
+from bagua_jax.experiments._store.folders import OWN_MODELS
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 _Seconds = dict[str, Total]
@@ -151,6 +152,7 @@ def write(
         "title": html.escape(experiments_of(runs)),
         **{x: rounds.worded(x, runs) for x in ("step", "steps", "optimizer steps")},
         "links": parts["links"] and f"<h2>Uplink and downlink</h2>{parts['links']}",
+        "scored": _scored_models(runs),
         "all-reduce": html.escape(
             all_reduce_note([between, *USUAL_NETWORKS], [x.run for x in runs])
         ),
@@ -165,6 +167,16 @@ def write(
         page = page.replace(f"<!--{name}-->", part)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(page, encoding="utf-8")
+
+
+def _scored_models(runs: Sequence[Finished]) -> str:
+    """Name the models that the metrics of a page are of."""
+    own = "the clients' own models"
+    shared = "the averaged model, or of the outer or the server's model if there is one"
+    are_own = {OWN_MODELS in run.summary for run in runs}
+    if len(are_own) > 1:
+        return f"{own} if they keep any, and otherwise of {shared}"
+    return own if True in are_own else shared
 
 
 def displacements(runs: Sequence[Finished], better: str) -> list[earlier.Displacement]:

@@ -10,6 +10,7 @@ from bagua_jax.experiments._costs.finished_run import cumulative as cumulative
 from bagua_jax.experiments._costs.finished_run import seconds as seconds
 from bagua_jax.experiments._reports.quality import direction
 from bagua_jax.experiments._store import series
+from bagua_jax.experiments._store.folders import OWN_MODELS
 from bagua_jax.experiments.runs.finished import Finished
 
 IN_PAPERS = {
@@ -164,3 +165,13 @@ def have_own_models(runs: Sequence[Finished]) -> bool:
         or run.settings.get("algorithm.local_steps") not in (None, 1)
         for run in runs
     )
+
+
+def scored_model(runs: Sequence[Finished]) -> str:
+    """Name the model that the metrics of some runs are of."""
+    are_own = {OWN_MODELS in run.summary for run in runs}
+    if are_own == {True}:
+        return "the clients' own models"
+    if True in are_own:
+        return "the shared model, or the clients' own"
+    return "the averaged or outer model"

@@ -188,11 +188,14 @@ class Reader:
                         assert not numbers.overlap(row, best, name), header
 
     def latex(self, text):
+        text = re.sub(r"\\parbox\[.\]\{.*?\}|\\ragged\w+ |\\strut", "", text)
         text = re.sub(r"\$\{\}\\times 10\^\{(.*?)\}\$", r"e\1", text)
         text = re.sub(r"\\textbf|\\boldmath |[\\{}$^*]", "", text.replace(r"\pm", "±"))
-        self._cells(
-            "tex", [x.strip().split(" & ") for x in text.splitlines() if " & " in x]
-        )
+        rows = [x.strip().split(" & ") for x in text.splitlines() if " & " in x]
+        # The columns of a wide table continue below, under another row of headers.
+        starts = [k for k, row in enumerate(rows) if row[0] == rows[0][0]]
+        for start, end in zip(starts, [*starts[1:], None], strict=True):
+            self._cells("tex", rows[start:end])
 
     def _cells(self, kind, table):
         (corner, *headers), *rows = table

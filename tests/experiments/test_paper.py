@@ -175,7 +175,9 @@ def test_a_sweep_becomes_tables_and_a_panel(lab):
     assert lab.main("compare", str(top), *flags)[0] == 0
     row, _ = csv.DictReader(table.read_text().splitlines())
     assert float(row["high"]) == pytest.approx(low["difference"]["high"])
-    assert "from the best & traffic (B) \\\\" in tex.read_text("utf-8")
+    assert re.search(
+        r"from the best\S* & .*traffic \(B\)\S* \\\\", tex.read_text("utf-8")
+    )
     assert b"/Type3" not in pdf.read_bytes() and b"/FontFile2" in pdf.read_bytes()
     assert b"/MediaBox [ 0 0 234 " in pdf.read_bytes()  # 3.25 inches
     flags = "--panel", "training:steps", "--best", "--figure", str(svg)

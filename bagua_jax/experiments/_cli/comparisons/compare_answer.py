@@ -133,7 +133,8 @@ class Comparison:
         for file in files:
             cautions = (f"Warning: {line}" for line in decisions.cautions(self.runs))
             note = " ".join([*written.notes, *notes, *cautions])
-            footer = "" if self.effect else result_tables.target_line(self.kept)
+            target = "" if self.effect else result_tables.target_line(self.kept)
+            footer = " ".join([target, *result_tables.in_a_paper(written.notes)])
             keeps_units = self.effect is not None
             export.write(
                 file,
@@ -141,7 +142,7 @@ class Comparison:
                 note,
                 written.records,
                 keeps_units,
-                footer,
+                spoken(footer.strip()),
                 self._layout.names.values(),
             )
             console.print(f"written: {file}", soft_wrap=True)

@@ -41,16 +41,13 @@ def sentences(
         return [f"On {count} {place}: {metric} {ends[best]}.", *warnings]
     gaps = table.behind_best(valid)
     equals = best, *table.same_as(best, gaps)
-    winners = [name for name in valid if name in equals]
-    mean = f" (mean of {len(runs)} seeds)"
-    if len(runs) == 1:
-        winners = [x for x in valid if x in equals or ends[x] == ends[best]]
-        mean = ""
+    winners = [x for x in valid if x in equals or (x in gaps and ends[x] == ends[best])]
+    mean = f" (mean of {len(runs)} seeds)" * (len(runs) > 1)
     lines = [
         f"Of {len(table.settings)} settings, {_listed(table, winners)} ended with "
         f"the best {metric}, {ends[best]}{mean}."
     ]
-    gaps = {name: gap for name, gap in gaps.items() if not gap.is_same}
+    gaps = {name: gap for name, gap in gaps.items() if name not in winners}
     if len(runs) > 1 and gaps:
         name, gap = min(gaps.items(), key=lambda pair: abs(pair[1].mean))
         unit = " points" if table.factor else ""
@@ -81,7 +78,8 @@ def _costs(table: Standings, networks: Mapping[str, str]) -> list[str]:
         lines.append(
             f"To a {words(table.metric, table.runs)} that "
             f"{'the others' if behind else 'all'} "
-            f"reach ({_value(table, leaders.target)}), {fewest} sent the fewest bytes."
+            f"reach ({_value(table, leaders.target)}), {fewest} sent the fewest bytes"
+            f"{_of_senders(leaders, sent)}."
         )
     target = _value(table, leaders.target)
     unranked = {"the bytes": _candidates(leaders, sent)}
@@ -98,10 +96,18 @@ def _costs(table: Standings, networks: Mapping[str, str]) -> list[str]:
     fastest = {network: _cheapest(leaders, axis) for network, axis in networks.items()}
     wins = [f"{k} on {_joined(x)}" for k, x in seeds.by_value(fastest).items() if k]
     if wins and not has_server:  # the predictions are of exchanges between peers
+        scope = _of_senders(leaders, next(iter(networks.values())))
         lines.append(
-            f"Predicted communication alone is shortest for {'; '.join(wins)}."
+            f"Predicted communication alone is shortest for {'; '.join(wins)}{scope}."
         )
     return lines
+
+
+def _of_senders(table: Standings, axis: str) -> str:
+    """Name the settings that are not ranked, because their cost is 0."""
+    paying = table.paying(table.settings, axis)
+    silent = [name for name in table.settings if name not in paying]
+    return f", apart from {_listed(table, silent)}, which sent none" if silent else ""
 
 
 def _candidates(table: Standings, axis: str) -> list[str]:

@@ -24,18 +24,43 @@ class Contrasts:
     effect: Effect
 
     @functools.cached_property
+    def _has_columns(self) -> bool:
+        """Whether each value is a contest; otherwise the values of one line compete."""
+        effect = self.effect
+        return effect.field not in TRAFFIC and (
+            not effect.field or effect.points.dropna(subset="x")["line"].nunique() > 1
+        )
+
+    @property
+    def is_by_column(self) -> bool:
+        """Whether the best are those of each column, and not of the whole table."""
+        return self._has_columns and self.effect.points["x"].nunique() > 1
+
+    @property
+    def levels(self) -> list[str]:
+        """The lines without the field; they compete with each of its values."""
+        points = self.effect.points
+        return [*dict.fromkeys(points.loc[points["x"].isna(), "line"])]
+
+    @functools.cached_property
     def _contests(self) -> list[dict[str, tuple[int, Estimate]]]:
         """The points that are ranked against each other, by name, with their rows."""
         effect = self.effect
-        has_columns = effect.field not in TRAFFIC and (
-            not effect.field or effect.points.dropna(subset="x")["line"].nunique() > 1
-        )
-        contests: dict[str, dict[str, tuple[int, Estimate]]] = {}
-        places = effect.points["x"].items()
-        for (name, x), point in zip(places, enumerate(effect.estimates()), strict=True):
-            key = repr((effect.table.conditions[str(name)], has_columns and x))
-            contests.setdefault(key, {})[str(name)] = point
-        return [*contests.values()]
+        columns = effect.points["x"]
+        contests: dict[tuple[str, str], dict[str, tuple[int, Estimate]]] = {}
+        everywhere: dict[str, dict[str, tuple[int, Estimate]]] = {}
+        points = enumerate(effect.estimates())
+        for (name, x), is_level, point in zip(
+            columns.items(), columns.isna(), points, strict=True
+        ):
+            condition = repr(effect.table.conditions[str(name)])
+            if is_level or not self._has_columns:
+                everywhere.setdefault(condition, {})[str(name)] = point
+            else:
+                contests.setdefault((condition, repr(x)), {})[str(name)] = point
+        joined = [own | everywhere.get(key[0], {}) for key, own in contests.items()]
+        with_columns = {condition for condition, _ in contests}
+        return joined + [x for key, x in everywhere.items() if key not in with_columns]
 
     @functools.cached_property
     def _winners(self) -> list[list[int] | None]:

@@ -502,27 +502,39 @@ class Standings:
     def winners(self, axis: str = "") -> set[str]:
         """Return the settings that get a star: by their cost, or else by their end.
 
-        Settings that end the same share it, unless they are all. Of costs whose ranges
-        overlap, none gets it.
+        Settings with the same result share it, unless they are all. Of costs whose
+        ranges overlap, none gets it.
         """
         if axis:
             return {x for x, is_clear in self.cheapest(axis).items() if is_clear}
         winners = set()
         for names in self.contests_of_means:
             if best := self.best_of(names):
-                equals = {best, *self.same_as(best, self.behind_best(names))}
+                ranked = self.behind_best(names)
+                equals = {best, *self.same_as(best, ranked)}
+                equals.update(self._with_mean_of(best, ranked, FINAL))
                 winners |= equals if len(equals) < len(names) else set()
         return winners
 
     def cheapest(self, axis: str) -> dict[str, bool]:
-        """Return the cheapest setting of each contest, and whether the ranges agree."""
+        """Return the cheapest settings of each contest, and if the ranges agree."""
         column = to_target(axis)
-        contests = (self.paying(names, axis) for names in self.contests.values())
-        return {
-            best: not self.overlapping(best, names, column)
-            for names in contests
-            if len(names) > 1 and (best := self.best_of(names, column))
-        }
+        cheapest = {}
+        for contest in self.contests.values():
+            names = self.paying(contest, axis)
+            if len(names) > 1 and (best := self.best_of(names, column)):
+                is_clear = not self.overlapping(best, names, column)
+                ranked = {*names} - {*self.unranked(names)}
+                equals = self._with_mean_of(best, ranked, column)
+                if len({best, *equals}) < len(names) or not is_clear:
+                    cheapest |= dict.fromkeys([best, *equals], is_clear)
+        return cheapest
+
+    def _with_mean_of(self, best: str, names: Iterable[str], column: str) -> list[str]:
+        """Name the settings whose mean equals that of one, whatever their seeds do."""
+        mean = self.pipeline.point(best, column)[0]
+        means = {name: self.pipeline.point(name, column)[0] for name in names}
+        return [name for name, x in means.items() if ranking.are_same(x, mean)]
 
     @functools.cached_property
     def differences(self) -> dict[str, ranking.Difference]:

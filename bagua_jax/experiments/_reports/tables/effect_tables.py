@@ -49,8 +49,23 @@ def sheet(effect: Effect, rename: Callable[[str], str] = str) -> Sheet:
     shown = [*effect.estimates(), *_gains(contrasts)]
     footnotes += result_tables.range_notes(effect.table, shown, contrasts.is_undecided)
     if any(contrasts.wins):
-        footnotes.append(f"{BOLD}{result_tables.among(effect.table)}.")
+        footnotes.append(_bold_note(effect, contrasts, rename))
     return Sheet(table, footnotes, _records(effect, contrasts))
+
+
+def _bold_note(
+    effect: Effect, contrasts: Contrasts, rename: Callable[[str], str]
+) -> str:
+    """Explain the bold cells, and say with which others each was compared."""
+    shown = effect.table.only({*effect.points.index})
+    scope = " of each column" * contrasts.is_by_column
+    scope += result_tables.among(effect.table)
+    scope += result_tables.without_free_rows(shown, effect.cost)
+    sentences = [f"{BOLD}{scope}."]
+    if contrasts.is_by_column and (levels := contrasts.levels):
+        names = " and ".join(map(rename, levels))
+        sentences.append(f"Each column is also compared with {names}.")
+    return " ".join([*sentences, *result_tables.unequal_seeds(shown)])
 
 
 def notes(effect: Effect) -> list[str]:

@@ -12,6 +12,7 @@ from typing import Any
 
 from bagua_jax.experiments._reports.quality import digits
 from bagua_jax.experiments._reports.settings.object_names import in_column, spoken
+from bagua_jax.experiments._reports.tables import latex_width
 from bagua_jax.experiments._reports.terminal import Table
 
 _LATEX = {
@@ -34,6 +35,7 @@ _MATH = {  # pdflatex refuses most of these characters
 }
 _FACTORS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
 _FORMULA = re.compile(r"((?<!\\)\$[^$]+(?<!\\)\$)")
+_NUMBER_IN_TEXT = re.compile(r"(?<= )-?\d[\d.,]*(e[-+]?\d+)?")
 _AMOUNT = re.compile(r"(\d[\d.,e+-]*(?: to \d[\d.,e+-]*)?) ([kMGT]?)(B|bit)\b")
 
 
@@ -58,7 +60,7 @@ def write(
         note: explains the table.
         records: the same rows as plain numbers, for CSV.
         keeps_units: whether LaTeX keeps units in the cells, and not in the headers.
-        footer: a line that LaTeX prints below the table.
+        footer: the notes that LaTeX prints below the table.
         legends: names from ``--legend``, whose formulas LaTeX typesets.
     """
     note = spoken(note)
@@ -92,7 +94,8 @@ def as_latex(
 ) -> str:
     r"""Return a ``tabular`` for ``\input``; the note becomes a comment.
 
-    ``bold`` has the row and the column of each bold cell.
+    ``bold`` has the row and the column of each bold cell. ``footer`` is printed below
+    the rows. The table fits the text of an ``article``; see :mod:`.latex_width`.
     """
     formulas = {x for text in legends for x in _FORMULA.findall(" ".join(text.split()))}
 
@@ -106,34 +109,42 @@ def as_latex(
                 texts.append(_typeset_numbers(text) if has_numbers else text)
         return "".join(texts)
 
-    def line(cells: Sequence[str], row: int | None = None) -> str:
+    def line(cells: Sequence[str], block: range, row: int | None = None) -> str:
         name = typeset(cells[0])
         if name.endswith(best := _escape_latex("*")) and cells[0].endswith(" *"):
             name = name.removesuffix(f" {best}") + "$^*$"
         others = [typeset(cell, row is not None) for cell in cells[1:]]
-        texts = (
-            rf"\textbf{{\boldmath {text}}}" if (row, column) in bold else text
-            for column, text in enumerate([name, *others])
-        )
+        texts = []
+        for place, column in enumerate([0, *block]):
+            text = others[column - 1] if column else name
+            if (row, column) in bold:
+                text = rf"\textbf{{\boldmath {text}}}"
+            if row is None or not column:
+                text = fit.wrapped(text, cells[column], place, is_header=row is None)
+            texts.append(text)
         return " & ".join(texts) + r" \\"
 
     if not keeps_units:
         names, *columns = zip(headers, *rows, strict=True)
         headers, *rows = zip(names, *map(_unit_in_header, columns), strict=True)
-    comment = textwrap.wrap(rf"Needs \usepackage{{booktabs}}. {note}", 86)
-    lines = [
-        *(f"% {part}" for part in comment),
-        rf"\begin{{tabular}}{{l{'r' * (len(headers) - 1)}}}",
-        r"\toprule",
-        line(headers),
-        r"\midrule",
-        *(line(cells, row) for row, cells in enumerate(rows)),
-        r"\bottomrule",
-    ]
+    fit = latex_width.fit(headers, rows)
+    lines = [rf"\begin{{tabular}}{{l{'r' * fit.columns}}}", r"\toprule"]
+    for block in fit.blocks:
+        lines += line(headers, block), r"\midrule"
+        lines += (line(cells, block, row) for row, cells in enumerate(rows))
+        lines.append(r"\midrule")
+    lines[-1] = r"\bottomrule"
     if footer:
-        text = _typeset_numbers(_escape_latex(footer))
-        lines.append(rf"\multicolumn{{{len(headers)}}}{{l}}{{\footnotesize {text}}}")
-    return "\n".join([*lines, r"\end{tabular}", ""])
+        words = _NUMBER_IN_TEXT.sub(lambda x: _typeset_numbers(x[0]), typeset(footer))
+        text = words.replace(f"{_escape_latex('*')}:", "$^*$:")
+        box = rf"\parbox{{{fit.width:.1f}em}}{{\smallskip\footnotesize {text}}}"
+        lines.append(rf"\multicolumn{{{1 + fit.columns}}}{{@{{}}l@{{}}}}{{{box}}}")
+    lines.append(r"\end{tabular}")
+    if fit.is_small:
+        padding = rf"\setlength{{\tabcolsep}}{{{latex_width.SMALL_PADDING}em}}"
+        lines = [rf"{{\footnotesize{padding}%", *lines[:-1], lines[-1] + "}"]
+    comment = textwrap.wrap(rf"Needs \usepackage{{booktabs}}. {note}", 86)
+    return "\n".join([*(f"% {part}" for part in comment), *lines, ""])
 
 
 def _unit_in_header(column: Sequence[str]) -> Sequence[str]:

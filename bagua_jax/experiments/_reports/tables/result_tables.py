@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -24,8 +25,12 @@ from bagua_jax.experiments.runs.finished import Finished
 
 OWN_LOSS = (
     "The training loss is that of each worker's own model on its own batches, so it "
-    "can be low although the averaged model is bad."
+    "can be low although the scored model is bad."
 )
+
+
+class TargetRule(str):
+    """The footnote that says in full what :func:`target_line` says in short."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -80,6 +85,25 @@ def among(table: Standings) -> str:
     return f" among rows with the same {' and '.join(map(seeds.short_name, keys))}"
 
 
+def without_free_rows(table: Standings, axis: str) -> str:
+    """Say that rows whose cost is 0 are not ranked; empty if there is none."""
+    if axis not in costs.AXES:
+        return ""
+    has_free_rows = len(table.paying(table.settings, axis)) < len(table.settings)
+    return ", except for rows that cost nothing" * has_free_rows
+
+
+def unequal_seeds(table: Standings) -> list[str]:
+    """Say how rows with other numbers of seeds are ranked, if there are any."""
+    counts = {len(runs) for runs in table.groups.values()}
+    notes = []
+    if 1 in counts and len(counts) > 1:
+        notes.append("Single runs are not ranked against means.")
+    if len(counts - {1}) > 1:
+        notes.append("Means are ranked by the seeds that they share.")
+    return notes
+
+
 def few_evaluations(runs: Sequence[Finished]) -> list[str]:
     """Explain curves that are a straight line because ``eval_every`` is too large."""
     are_few = [
@@ -130,7 +154,10 @@ def ranking_notes(table: Standings, by: str = "") -> list[str]:
     notes = [errors_note(table)] if table.has_seeds else []
     if by:
         fewest = f"the fewest {costs.headers(table.runs)[by]}{among(table)}"
-        return [*notes, mark_note("*", fewest)] if table.winners(by) else notes
+        fewest += without_free_rows(table, by)
+        if table.winners(by):
+            notes += mark_note("*", fewest), *unequal_seeds(table)
+        return notes
     if not (table.winners() or table.differences):
         return notes
     if table.winners():
@@ -138,8 +165,8 @@ def ranking_notes(table: Standings, by: str = "") -> list[str]:
         notes.append(Definition(best).short(f"* the best{among(table)}"))
     if not all(gap.is_same for gap in table.differences.values()):
         notes.append(Definition(ranking.INTERVAL).short("[95% interval]"))
-    if any(map(table.unranked, table.contests_of_means)):
-        notes.append("Single runs are not ranked against means.")
+    for names in table.contests_of_means:
+        notes += [x for x in unequal_seeds(table.only(names)) if x not in notes]
     return notes
 
 
@@ -290,13 +317,19 @@ def _gain_header(table: Standings, rename: Callable[[str], str] = str) -> str:
 
 
 def target_line(table: Standings) -> str:
-    """State a target that the user has not chosen; empty if there is none."""
-    if table.question.has_span or not table.question.is_goal:
+    """State the target of a table's costs; empty if there is none."""
+    if table.question.has_totals or not table.question.is_goal:
         return ""
     if math.isnan(table.target):
         return ""
     target = percent.mean_text(table.factor, table.target)
     return f"Costs are to reach {words(table.metric, table.runs)} {target}."
+
+
+def in_a_paper(notes: Iterable[str]) -> list[str]:
+    """Keep the footnotes that a table's reader needs, without advice for its author."""
+    notes = (x for x in notes if not isinstance(x, TargetRule))
+    return [x for x in notes if not re.search(r"--\w|eval_every|`", x)]
 
 
 def _known(table: Standings, against: Collection[str]) -> list[str]:
@@ -352,7 +385,7 @@ def _target_notes(table: Standings, axes: Collection[str]) -> list[str]:
     if {*axes} & {*traffic.COUNTS}:
         subject = "Costs" if "samples" in axes else "Costs per worker"
     target = percent.mean_text(table.factor, table.target)
-    rule = (
+    rule = TargetRule(
         f"{subject}: until the {metric_name(table.metric)} first reaches {target} at "
         "an evaluation."
     )

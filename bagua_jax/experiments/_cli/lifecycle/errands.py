@@ -34,13 +34,12 @@ def run[T](errand: Callable[..., T], command: base.OnConfig, *arguments: Any) ->
     """
     if not accelerators.may_be_used():
         return errand(command, *arguments)
-    own = {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}  # other jobs may be on its GPU
     sys.stdout.flush()
     with tempfile.TemporaryFile() as answer:
         status = subprocess.run(
             [sys.executable, "-m", __name__, str(answer.fileno())],
             input=pickle.dumps((sys.argv, errand, command, arguments)),
-            env=own | os.environ | accelerators.for_one_process(),
+            env=os.environ | accelerators.for_one_process(),
             pass_fds=(answer.fileno(),),
             start_new_session=True,  # Ctrl-C reaches only the supervisor
         ).returncode

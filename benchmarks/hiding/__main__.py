@@ -157,7 +157,7 @@ def main() -> None:
         report.draw(stored, figure)
         print(f"\nwritten: {output}, {figure}")
     if output == RESULTS:
-        old = re.compile(r"^\| step \| .* Gbit/s .*\n(\|.*\n)*", re.MULTILINE)
+        old = re.compile(r"^\| step \| Gbit/s .*\n(\|.*\n)*", re.MULTILINE)
         PAGE.write_text(
             old.sub(report.markdown(stored), PAGE.read_text("utf-8")), "utf-8"
         )

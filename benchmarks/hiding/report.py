@@ -18,7 +18,6 @@ from benchmarks.hiding.model import (
     EXCHANGES,
     LAYOUTS,
     PLAIN,
-    SPEEDS,
     Case,
     Size,
     parameters,
@@ -100,25 +99,17 @@ def table(found: Mapping[str, Any]) -> str:
 
 
 def markdown(found: Mapping[str, Any]) -> str:
-    """Return the table of docs/planning.md, with a column for each link."""
-    rows, speeds = _rows(found), sorted(SPEEDS, reverse=True)
-    heads = " | ".join(f"{gbit:g} Gbit/s" for gbit in speeds)
+    """Return the table of docs/planning.md, with a row for each step and link."""
     lines = [
-        f"| step | {heads} | GB | compile s |",
-        "|---|" + "--:|" * (len(speeds) + 2),
+        "| step | Gbit/s | ms by XLA | ms by `what-if` | time against plain | GB "
+        "| seconds to compile |",
+        "|---|" + "--:|" * 6,
     ]
-    for case in (case for case, gbit in rows if gbit == SPEEDS[0]):
-        cells = [
-            f"{row['ms']:.0f} ({row['what_if']:.0f})"
-            + f", **{row['ratio']}**" * bool(row["ratio"])
-            if (row := rows.get((case, gbit)))
-            else ""
-            for gbit in speeds
-        ]
-        first = rows[case, SPEEDS[0]]
-        spent = f"{first['compile_s']:.0f}" if first["compile_s"] else ""
-        cells += [f"{first['memory_gb']:.1f}", spent]
-        lines.append(f"| {case} | {' | '.join(cells)} |")
+    for (case, gbit), row in _rows(found).items():
+        times = f"{row['ms']:.0f}", f"{row['what_if']:.0f}", row["ratio"]
+        spent = f"{row['compile_s']:.0f}" if row["compile_s"] else ""
+        cells = str(case), f"{gbit:g}", *times, f"{row['memory_gb']:.1f}", spent
+        lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines) + "\n"
 
 

@@ -429,6 +429,7 @@ def test_a_run_writes_the_expected_files(lab):
     assert names == {
         "config.yaml",
         "environment.json",
+        "partition.json",
         "metrics.jsonl",
         "timing.jsonl",
         "copies",

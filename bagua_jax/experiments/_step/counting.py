@@ -106,7 +106,7 @@ def _lower(parts: RunParts, workers: Workers) -> jax.stages.Lowered:
 
     def mean(tree):
         if aggregator:
-            rows = (collectives.all_gather(x, axis) for x in tree)
+            rows = (collectives.all_gather(x, workers.axes[0]) for x in tree)
             combined = [statistics.combined(aggregator, x) for x in rows]
             return worker_local(optax.tree.cast_like(combined, tree), axis)
         return worker_local(

@@ -27,14 +27,13 @@ class Contrasts:
     def _has_columns(self) -> bool:
         """Whether each value is a contest; otherwise the values of one line compete."""
         effect = self.effect
-        return effect.field not in TRAFFIC and (
-            not effect.field or effect.points.dropna(subset="x")["line"].nunique() > 1
-        )
+        lines = {*effect.points.dropna(subset="x")["line"]}
+        return effect.field not in TRAFFIC and (not effect.field or len(lines) > 1)
 
     @property
     def is_by_column(self) -> bool:
         """Whether the best are those of each column, and not of the whole table."""
-        return self._has_columns and self.effect.points["x"].nunique() > 1
+        return self._has_columns and len({*self.effect.points["x"].dropna()}) > 1
 
     @property
     def levels(self) -> list[str]:

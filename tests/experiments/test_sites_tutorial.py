@@ -30,7 +30,7 @@ def test_the_tutorial_gives_its_numbers(lab, monkeypatch, capsys, labels):
     assert (status, err) == (0, "") and "balanced" in out
     compare[1] = "runs/sites"  # the config may have further methods
     assert lab.main(*compare, "results.csv")[0] == 0
-    latex = Path("results.tex").read_text("utf-8")
+    latex = Path("results.tex").read_text("utf-8").replace("\\\\ $", " $")
     assert "worst client's accuracy" in latex
     for label in labels.split(","):
         (written,) = re.findall(rf"^{label}.*", latex, re.M)

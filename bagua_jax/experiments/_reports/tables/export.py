@@ -119,15 +119,13 @@ def as_latex(
             text = others[column - 1] if column else name
             if (row, column) in bold:
                 text = rf"\textbf{{\boldmath {text}}}"
-            if row is None or not column:
-                text = fit.wrapped(text, cells[column], place, is_header=row is None)
-            texts.append(text)
+            texts.append(fit.wrapped(text, cells[column], place, is_header=row is None))
         return " & ".join(texts) + r" \\"
 
     if not keeps_units:
         names, *columns = zip(headers, *rows, strict=True)
         headers, *rows = zip(names, *map(_unit_in_header, columns), strict=True)
-    fit = latex_width.fit(headers, rows)
+    fit = latex_width.fit(headers, rows, {column for _, column in bold})
     lines = [rf"\begin{{tabular}}{{l{'r' * fit.columns}}}", r"\toprule"]
     for block in fit.blocks:
         lines += line(headers, block), r"\midrule"

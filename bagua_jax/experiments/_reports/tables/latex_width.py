@@ -4,7 +4,7 @@ Each step is taken only if the table is still too wide:
 
 1. Headers get several lines.
 2. The font and the gaps between columns get smaller.
-3. The names of the rows get several lines.
+3. The names of the rows get several lines, and then the cells, before brackets and ±.
 4. The columns continue in further blocks of rows.
 
 Widths are estimated from the letters of Computer Modern, in em of the table's font.
@@ -12,7 +12,7 @@ Widths are estimated from the letters of Computer Modern, in em of the table's f
 
 import dataclasses
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 SMALL_PADDING = 0.4
 """On each side of a cell, in a table with the small font."""
@@ -20,6 +20,7 @@ SMALL_PADDING = 0.4
 _PADDING = 0.6
 _TEXT = 32.5  # an article of 11 points has 32.9 em, and the others have more
 _SMALL_TEXT = 38.5  # the same in \footnotesize
+_SLACK = 0.2  # keeps the last word of a cell in its line
 _NAMES = 9.0  # the least width to which the names of rows are wrapped
 _LEAST_FOOTER = 18.0
 _MOST_LINES = 2.5  # lines are not full, so a header gets three or four
@@ -31,7 +32,9 @@ _LETTERS = {
     **dict.fromkeys("%m+±<>=MW", 0.85),
     "w": 0.73,
 }
-_BOLD = 1.15  # any number may be bold
+_BOLD = 1.15
+_BREAKS = "", "[(", "[(±"
+_IN_LATEX = {"[": "{[}", "(": "(", "±": r"$\pm$"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -42,11 +45,13 @@ class Fit:
         widths: of the names, and of the columns of a block.
         blocks: the columns of the table that each block shows.
         is_small: whether it has the small font.
+        breaks: the signs before which a cell goes on in a new line.
     """
 
     widths: list[float]
     blocks: list[range]
     is_small: bool
+    breaks: str = ""
 
     @property
     def columns(self) -> int:
@@ -68,8 +73,14 @@ class Fit:
         return min(max(0.93 * self._total, _LEAST_FOOTER), _SMALL_TEXT)
 
     def wrapped(self, latex: str, text: str, place: int, *, is_header: bool) -> str:
-        """Let LaTeX break a cell into lines, if its text is wider than its place."""
+        """Break a cell into lines, if its text is wider than its place."""
         width = self.widths[place]
+        if place and not is_header:
+            if len(_parts(text, self.breaks)) == 1 or _BOLD * _width(text) <= width:
+                return latex
+            for sign in map(_IN_LATEX.__getitem__, self.breaks):
+                latex = latex.replace(f" {sign}", rf"\\ {sign}")
+            return rf"\parbox[t]{{{width:.1f}em}}{{\raggedleft {latex}\strut}}"
         if _width(text) <= width:
             return latex
         side = "raggedleft" if place else "raggedright"
@@ -77,35 +88,53 @@ class Fit:
         return rf"\parbox[{end}]{{{width:.1f}em}}{{\{side} {latex}\strut}}"
 
 
-def fit(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Fit:
-    """Choose the layout of a table whose first column has names."""
+def fit(
+    headers: Sequence[str], rows: Sequence[Sequence[str]], bold: Collection[int] = ()
+) -> Fit:
+    """Choose the layout of a table whose first column has names.
+
+    ``bold`` are the columns that have a bold cell.
+    """
     columns = [*zip(headers, *rows, strict=True)]
-    cells = [max(map(_width, column[1:]), default=0) for column in columns]
-    cells[1:] = [_BOLD * x for x in cells[1:]]
-    whole, wide, narrow = (
-        [max(x, _least(name, lines)) for x, name in zip(cells, headers, strict=True)]
-        for lines in (1, 1.6, _MOST_LINES)
-    )
-    names = min(narrow[0], max(_NAMES, *map(_least, columns[0])))
-    count = len(headers) - 1
-    everything = [range(1, count + 1)]
-    layouts = [
-        Fit(whole, everything, is_small=False),
-        Fit(wide, everything, is_small=False),
-        Fit(narrow, everything, is_small=False),
-        Fit(narrow, everything, is_small=True),
-    ]
-    for parts in range(1, count + 1):
-        size = -(-count // parts)
-        blocks = [everything[0][k : k + size] for k in range(0, count, size)]
-        shared = [max(narrow[1 + k :: size]) for k in range(size)]
-        layouts += (Fit([x, *shared], blocks, True) for x in (narrow[0], names))
-    return next((x for x in layouts if x._fits), layouts[-1])
+    everything = range(1, len(headers))
+
+    def widths(lines: float, breaks: str = "") -> list[float]:
+        found = []
+        for place, (header, *cells) in enumerate(columns):
+            if place:
+                cells = [part for cell in cells for part in _parts(cell, breaks)]
+            widest = max(map(_width, cells), default=0) * (
+                _BOLD if place in bold else 1
+            )
+            found.append(max(widest + _SLACK, _least(header, lines)))
+        return found
+
+    def layouts() -> Iterator[Fit]:
+        for lines in 1, 1.6, _MOST_LINES:
+            yield Fit(widths(lines), [everything], is_small=False)
+        for count in everything:
+            size = -(-len(everything) // count)
+            blocks = [everything[k : k + size] for k in range(0, len(everything), size)]
+            for breaks in _BREAKS:
+                names, *others = widths(_MOST_LINES, breaks)
+                shared = [max(others[k::size]) for k in range(size)]
+                wrapped = min(names, max(_NAMES, *map(_least, columns[0])))
+                for first in names, wrapped:
+                    yield Fit([first, *shared], blocks, is_small=True, breaks=breaks)
+
+    tried = [*layouts()]
+    return next((layout for layout in tried if layout._fits), tried[-1])
+
+
+def _parts(cell: str, breaks: str) -> list[str]:
+    """Split a cell before each of some signs that begins a word."""
+    return re.split(rf" (?=[{re.escape(breaks)}])", cell) if breaks else [cell]
 
 
 def _width(text: str) -> float:
     """Estimate the width of a cell in one line."""
     text = re.sub(r"(?<=\d)e\+?(-?)0*(?=\d)", r"+ 10\1", text)  # a power of ten
+    text = re.sub(r"(?<!\w)-(?=\d)", "+", text)  # a minus is as wide as a plus
     return sum(_LETTERS.get(x, 0.75 if x.isupper() else 0.5) for x in text)
 
 

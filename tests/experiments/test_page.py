@@ -160,3 +160,17 @@ def test_the_page_renders_and_sorts_in_a_browser_without_requests(lab, shown):
         page_width = shown.evaluate("document.documentElement.scrollWidth")
         assert page_width == width
     assert faults == [] and {*asked} == {path.as_uri()}
+
+
+@pytest.mark.release
+def test_the_page_shows_or_names_a_run_that_sends_nothing(lab, shown):
+    entries = [{"name": name, "local_steps": 2} for name in ("fedavg", "local_only")]
+    clients = {"rounds": 3, "participation": 1.0, "where": "simulate"}
+    assert lab.run(**clients, algorithms=entries)[0] == 0
+    shown.set_default_timeout(60_000)
+    shown.goto((lab.root / "runs/small/report.html").as_uri())
+    shown.wait_for_selector("body[data-drawn^=step]")  # its rounds are all 0
+    assert "of the clients' own models if they keep any" in shown.inner_text("main")
+    shown.select_option("#against", "uplink")
+    shown.check("#log")
+    shown.get_by_text("is 0 or unknown: local_only").first.wait_for()

@@ -1,7 +1,7 @@
 """The faults of earlier versions that gave a stored run wrong numbers.
 
-Each line of the changelog that says to run a config again has a row in :data:`ROWS`,
-if the files of a run can tell that it may be touched.
+Each line of the changelog or of docs/upgrading.md that says to run a config again has a
+row in :data:`ROWS`, if the files of a run can tell that it may be touched.
 """
 
 import re

@@ -11,6 +11,7 @@ from jax import lax
 from bagua_jax._internal.workarounds.fusion import zeros_after
 from bagua_jax.compressors import numerics
 from bagua_jax.compressors._sparse import add_entries
+from bagua_jax.compressors._sums import in_turn
 from bagua_jax.compressors.packing import index_dtype
 
 __all__ = [
@@ -99,11 +100,7 @@ class Rows(NamedTuple):
                 )
 
             after = jax.tree.leaves(self.source)[0]
-            start = jax.tree.map(
-                lambda x: zeros_after(x.shape, x.dtype, after, on="cpu"),
-                jax.eval_shape(fn, 0, self.like),
-            )
-            return lax.fori_loop(0, self.number, add, start)
+            return in_turn(add, self.number, jax.eval_shape(fn, 0, self.like), after)
 
         return self._reading(run, sparse)
 

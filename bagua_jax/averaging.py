@@ -39,23 +39,22 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import buckets, primitives
-from bagua_jax._internal import checks, link_notes, precision
+from bagua_jax._internal import checks, precision
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.contexts import TraceContext
-from bagua_jax._internal.workarounds.fusion import keep_bitcast_on_cpu
 from bagua_jax._internal.worker_weights import is_one
 from bagua_jax._storage import Storage
 from bagua_jax.aggregators import Aggregator, Rows
 from bagua_jax.compressors import Compressor, compatibility, identity
-from bagua_jax.compressors._by_leaf import ByLeaf, Shapes
-from bagua_jax.compressors._decoders import is_cast
-from bagua_jax.compressors._sparse import Scatter, residual
+from bagua_jax.compressors._form import Form
+from bagua_jax.compressors.base import form_of
+from bagua_jax.compressors.cast import MAX_READ_DIRECTLY
 from bagua_jax.compressors.compatibility import Plan, is_stateful
 from bagua_jax.error_feedback import ErrorFeedback, Memory, OwnParts
-from bagua_jax.primitives import AxisName, Errors, _casts, _owned
-from bagua_jax.primitives._encoding import encoded
+from bagua_jax.primitives import AxisName, Errors, _by_array, _casts, _gathered, _owned
+from bagua_jax.primitives._encoding import encoded_with_error
 from bagua_jax.primitives._excess import warn_of_excess
-from bagua_jax.primitives._gathered import MAX_READ_DIRECTLY
+from bagua_jax.primitives._own_blocks import static
 
 __all__ = [
     "Averaging",
@@ -131,6 +130,7 @@ def averaging(
     unsafe: bool = False,
     published: str = "",
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
+    own_blocks: bool | None = None,
 ) -> Averaging:
     """Check the options that ``compressed_mean`` documents, and build an ``Averaging``.
 
@@ -146,6 +146,9 @@ def averaging(
         published: the name of the compressor that the method's own paper uses, which is
             accepted without a check.
         bucket_bytes: as in ``compressed_mean``.
+        own_blocks: whether each array gets its own blocks, if the compressor has
+            ``facts.block``. By default it does if there is no error feedback. Workers
+            that exchange offers must agree on it, because it changes the messages.
 
     Raises:
         ValueError: for arguments that ``compressed_mean`` rejects.
@@ -197,6 +200,7 @@ def averaging(
         Memory() if memory is None else memory,
         aggregator,
         check_length,
+        error_feedback == "none" if own_blocks is None else own_blocks,
     )
     return Averaging(exchange.init, exchange.average, exchange.offer, exchange.mean)
 
@@ -214,6 +218,7 @@ class _Exchange:
     memory: Memory = Memory()
     aggregator: Aggregator | None = None
     check_length: Callable[[int], None] = lambda d: None  # checks a vector length
+    own_blocks: bool = False
 
     @functools.cached_property
     def is_stateful(self) -> bool:
@@ -234,40 +239,45 @@ class _Exchange:
             parts = self._init_buckets(tree, lambda _, x: x[: -(-x.size // n)])
             errors = errors._replace(owner=OwnParts(parts))
         if self.is_stateful:
-            codec = self._init_buckets(tree, lambda own, x: own.compressor.init(x))
+            codec = self._init_buckets(tree, lambda own, x: own.init(x))
         return primitives.worker_local(
             (self.memory.store(errors), codec), self.axis_name
         )
 
-    def _shapes(self, layout: buckets.Layout) -> list[Shapes]:
-        """Return the shapes of each bucket's leaves, if the compressor uses them."""
-        if not isinstance(self.compressor.compress, ByLeaf):
-            return [()] * len(layout.buckets)
-        return [tuple(layout.leaves[i].shape for i in b) for b in layout.buckets]
-
-    def _for_leaves(self, shapes: Shapes) -> "_Exchange":
-        """Return the exchange of one bucket."""
-        compress = self.compressor.compress
-        if not isinstance(compress, ByLeaf):
-            return self
-        return dataclasses.replace(self, compressor=compress.for_leaves(shapes))
+    def _compressors(
+        self, layout: buckets.Layout, axis_name: AxisName
+    ) -> list[Compressor]:
+        """Return the compressor of each bucket; equal buckets share one."""
+        compressor = self.compressor
+        if (for_leaves := compressor.facts.for_leaves) is not None:
+            make = functools.cache(lambda x: static(for_leaves(compressor, x)))
+            shapes = (tuple(layout.leaves[i].shape for i in b) for b in layout.buckets)
+            return list(map(make, shapes))
+        if not self.own_blocks or self.is_stateful:
+            return [static(compressor)] * len(layout.buckets)
+        in_parts = self.plan in ("scatter_reduce", "ring")
+        extras = primitives.own_blocks(
+            compressor, layout, axis_name=axis_name, in_parts=in_parts
+        )
+        return [codec for (codec,) in extras]
 
     def _init_buckets(self, tree, init):
-        """Call ``init`` with the exchange and a zero vector of each bucket.
+        """Call ``init`` with the compressor and a zero vector of each bucket.
 
         Each result is typed as varying over the same mesh axes as the bucket's leaves.
         """
         layout = buckets.plan(tree, self.bucket_bytes, self.axis_name)
         leaves, states = jax.tree.leaves(tree), []
-        rows = zip(layout.sizes, layout.buckets, self._shapes(layout), strict=True)
-        for size, (first, *_), shapes in rows:
+        compressors = self._compressors(layout, ())  # only stateless ones need an axis
+        rows = zip(layout.sizes, layout.buckets, compressors, strict=True)
+        for size, (first, *_), compressor in rows:
             vector = jnp.zeros((size,), precision.wide_dtype(leaves[first]))
             axes = tuple(sorted(primitives.varying_axes(leaves[first])))
-            state = init(self._for_leaves(shapes), vector)
+            state = init(compressor, vector)
             states.append(primitives.worker_local(state, axes))
         return tuple(states)
 
-    def _each_bucket(self, act, layout, tree, old, codec, key, **options):
+    def _each_bucket(self, act, layout, tree, old, codec, key, axis_name, **options):
         """Apply ``act`` to each bucket with its recalled errors, codec state and key.
 
         Its first argument is the bucket's exchange. Returns the output of ``act`` for
@@ -284,12 +294,14 @@ class _Exchange:
         in_parts = isinstance(old.owner, OwnParts)
         parts = old.owner.buckets if in_parts else (None,) * len(codecs)
 
-        def on_bucket(x, worker, owner, part, codec, shapes, key):
-            own = self._for_leaves(shapes)
+        def on_bucket(x, worker, owner, part, codec, compressor, key):
+            own = dataclasses.replace(self, compressor=compressor)
             return act(own, x, worker, part if in_parts else owner, codec, key)
 
         trees = tree, old.worker, None if in_parts else old.owner
-        extras = [*zip(parts, codecs, self._shapes(layout), strict=True)]
+        extras = [
+            *zip(parts, codecs, self._compressors(layout, axis_name), strict=True)
+        ]
         results = _owned.collect(
             layout,
             on_bucket,
@@ -304,18 +316,6 @@ class _Exchange:
         owner = OwnParts(owner) if in_parts else _owned.unpack(layout, owner, old.owner)
         unsent = Errors(_owned.unpack(layout, worker, old.worker), owner)  # pyright: ignore
         return sent, unsent, codecs if self.is_stateful else ()
-
-    def _compress(self, x, error, codec, key):
-        """Compress a vector with its error; return the payload and the new error."""
-        corrected = x.astype(precision.wide_dtype(x))
-        if error is not None:
-            corrected = corrected + error
-        payload, codec = encoded(self.compressor, key, corrected, codec)
-        if error is not None:
-            if is_cast(self.compressor):
-                payload = keep_bitcast_on_cpu(payload)
-            error = residual(self.compressor, corrected, payload)
-        return payload, error, codec
 
     # --- inside a compiled step, where the axis is mapped ---
 
@@ -332,21 +332,32 @@ class _Exchange:
                 f"{self.caller}: {self.aggregator.name} takes no weights. Leave them "
                 "out; in a config, write weighting: equal."
             )
-        layout = buckets.plan(tree, self.bucket_bytes, self.axis_name)
+        axis_name = self.axis_name
+        layout = buckets.plan(tree, self.bucket_bytes, axis_name)
         is_bulky = warn_of_excess(
-            self.caller, self.compressor, layout, self.axis_name, self.plan
+            self.caller, self.compressor, layout, axis_name, self.plan
         )
         old = self.memory.recall(errors)
         if self._casts_first(tree, old):
             mean, unsent = self._average_casts(weight, layout, tree, old, key, is_bulky)
+        elif self._is_by_array(layout):
+            self.check_length(-(-max(layout.sizes) // primitives.axis_size(axis_name)))
+            where = axis_name, key, weight, is_bulky
+            mean, unsent = _by_array.mean(tree, layout, self.compressor, *where), old
         else:
             average = functools.partial(_Exchange._average_bucket, weight=weight)
             means, unsent, codec = self._each_bucket(
-                average, layout, tree, old, codec, key, is_bulky=is_bulky
+                average, layout, tree, old, codec, key, axis_name, is_bulky=is_bulky
             )
             mean = layout.unpack(means)
         errors = self.memory.keep(old, unsent, exchanges, key, self.axis_name)
         return mean, errors, codec
+
+    def _is_by_array(self, layout: buckets.Layout) -> bool:
+        """Return whether each array is cut into its own parts, as in ``bytegrad``."""
+        has_no_errors = self.plan == "scatter_reduce" and self.error_feedback == "none"
+        is_wanted = self.own_blocks and has_no_errors
+        return is_wanted and _by_array.is_needed(layout, self.compressor)
 
     def _casts_first(self, tree, old) -> bool:
         """Return whether each leaf can be compressed before the buckets are joined."""
@@ -359,7 +370,8 @@ class _Exchange:
         leaves = list(map(jnp.asarray, jax.tree.leaves(tree)))
         errors = layout._checked_leaves(old.worker) or [None] * len(leaves)
         sent = [
-            self._compress(x, e, (), None) for x, e in zip(leaves, errors, strict=True)
+            encoded_with_error(self.compressor, None, x, e)
+            for x, e in zip(leaves, errors, strict=True)
         ]
         bits = layout.structure.unflatten(payload for payload, _, _ in sent)
 
@@ -374,7 +386,14 @@ class _Exchange:
         is_stored = self.plan != "all_gather" or n > MAX_READ_DIRECTLY
         options = {"is_bulky": is_bulky, "_waits": is_stored}
         means, unsent, _ = self._each_bucket(
-            average, layout, bits, old._replace(worker=None), (), key, **options
+            average,
+            layout,
+            bits,
+            old._replace(worker=None),
+            (),
+            key,
+            self.axis_name,
+            **options,
         )
         if old.worker is not None:
             worker = layout.structure.unflatten(error for _, error, _ in sent)
@@ -412,18 +431,17 @@ class _Exchange:
         shard = primitives.node_shard(x, self.axis_name, self.caller, padding)
         own = None if error is None else shard.take(error)
         own_key = primitives.worker_key(key, peers)
-        payload, own, _ = self._compress(shard.value, own, (), own_key)
+        payload, own, _ = encoded_with_error(self.compressor, own_key, shard.value, own)
         like = jax.ShapeDtypeStruct(shard.value.shape, precision.wide_dtype(x))
-        with link_notes.of_a_mean(like.size * like.dtype.itemsize):
-            messages, unpack = primitives.gather_messages(payload, axis_name=peers)
+        messages = _gathered.gather(payload, self.compressor, like, peers)
 
         def of_sender(read):
-            return lambda messages, sender: read(unpack(messages, sender), like)
+            return lambda packed, k: read(messages.unpack_one(packed, k), like)
 
-        decompress = self.compressor.decompress
-        rows = Rows(messages.shape[0], like, messages, of_sender(decompress))
-        if isinstance(decompress, Scatter):
-            rows = rows._replace(entries=of_sender(decompress.entries))
+        form = form_of(self.compressor)
+        decode = of_sender(form.decompress)
+        entries = None if form.entries is None else of_sender(form.entries)
+        rows = Rows(len(messages.packed), like, messages.packed, decode, entries)
         combined = shard.gather(_combined(self.caller, aggregator, rows))
         combined = combined.astype(x.dtype)
         return combined, None if error is None else shard.put(own, error)
@@ -444,13 +462,15 @@ class _Exchange:
             self.check_length(x.size)
             # Derive the same key as in a compiled step.
             own_key = jax.random.fold_in(key, worker)
-            payload, error, codec = own._compress(x, error, codec, own_key)
+            payload, error, codec = encoded_with_error(
+                own.compressor, own_key, x, error, codec
+            )
             return payload, error, owner, codec
 
         layout = buckets.plan(tree, self.bucket_bytes)
         old = self.memory.recall(errors)
         message, unsent, codec = self._each_bucket(
-            compress, layout, tree, old, codec, key
+            compress, layout, tree, old, codec, key, ()
         )
         own_key = jax.random.fold_in(key, worker)
         return message, self.memory.keep(old, unsent, exchanges, own_key, None), codec
@@ -459,20 +479,33 @@ class _Exchange:
         if any(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(like)):
             like = jax.tree.map(jnp.zeros_like, like)
         total = self._zeros(like)
+        forms = self._forms(like)
         if self.aggregator is not None:
             if weights is not None:
                 raise ValueError(
                     f"{self.caller}: {self.aggregator.name} takes no weights. Leave "
                     "them out, or average without an aggregator."
                 )
-            return self._divide(self._combine(total, messages), 1.0, like)
+            return self._divide(self._combine(forms, total, messages), 1.0, like)
         weights = [1.0] * len(messages) if weights is None else weights
         for message, weight in zip(messages, weights, strict=True):
-            total = self._add(total, message, weight)
+            total = self._add(forms, total, message, weight)
             if sum(x.nbytes for x in total) > _WAIT_BYTES:
                 # Wait for the addition, or messages would pile up in memory.
                 jax.block_until_ready(total)
         return self._divide(total, sum(weights), like)
+
+    def _forms(self, like) -> tuple[Form, ...]:
+        """Return the form of each bucket's payloads; equal layouts get the same."""
+        layout = buckets.plan(like, self.bucket_bytes)
+        if layout not in self._known_forms:
+            compressors = self._compressors(layout, ())
+            self._known_forms[layout] = tuple(map(form_of, compressors))
+        return self._known_forms[layout]
+
+    @functools.cached_property
+    def _known_forms(self) -> dict[buckets.Layout, tuple[Form, ...]]:
+        return {}
 
     @functools.cached_property
     def _zeros(self):
@@ -497,15 +530,13 @@ class _Exchange:
     def _add(self):
         """Add a weighted message to a sum; compiled once for any number of messages."""
 
-        def add(total, payload, weight):
-            return total + weight * self._decode(payload, total)
+        def add(forms, totals, message, weight):
+            return [
+                form.add(total, payload, weight) if total.size else total
+                for form, total, payload in zip(forms, totals, message, strict=True)
+            ]
 
-        return jax.jit(
-            lambda total, message, weight: [
-                add(*pair, weight) for pair in zip(total, message, strict=True)
-            ],
-            donate_argnums=0,
-        )
+        return jax.jit(add, static_argnums=0, donate_argnums=1)
 
     @functools.cached_property
     def _combine(self):
@@ -513,16 +544,16 @@ class _Exchange:
         assert self.aggregator is not None
         combine = self.aggregator.combine
 
-        def combine_all(like, messages):
+        def combine_bucket(form, like, *payloads):
+            rows = [form.decompress(x, like) if like.size else like for x in payloads]
+            return combine(jnp.stack(rows))
+
+        def combine_all(forms, like, messages):
             return [
-                combine(jnp.stack([self._decode(payload, x) for payload in payloads]))
-                for x, *payloads in zip(like, *messages, strict=True)
+                combine_bucket(*x) for x in zip(forms, like, *messages, strict=True)
             ]
 
-        return jax.jit(combine_all)
-
-    def _decode(self, payload, like):
-        return self.compressor.decompress(payload, like) if like.size else like
+        return jax.jit(combine_all, static_argnums=0)
 
 
 def mean_together(arrays: Sequence[jax.Array], axis_name: AxisName) -> list[jax.Array]:

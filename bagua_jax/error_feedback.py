@@ -52,8 +52,8 @@ def scatter_reduce(
 ) -> tuple[Any, Errors]:
     """Average every bucket of a tree with ``primitives.c_lp_s`` and error feedback.
 
-    Without errors, ``blockwise`` gives each array its own blocks, because nothing would
-    later send an array that a larger neighbour has rounded to zero.
+    Without errors, a compressor with ``facts.block`` gives each array its own blocks,
+    because nothing would later send an array that a neighbour has rounded to zero.
 
     Args:
         tree: this worker's tree.
@@ -73,7 +73,7 @@ def scatter_reduce(
     """
     if all(error is None for error in errors) and _by_array.is_needed(plan, compressor):
         check(-(-max(plan.sizes) // primitives.axis_size(axis_name)))
-        return _by_array.mean(tree, plan, compressor, axis_name), errors
+        return _by_array.mean(tree, plan, compressor, axis_name, key), errors
 
     def exchange(x, worker, owner, key=None):
         check(primitives.part_length(x, axis_name))

@@ -70,7 +70,7 @@ def mean(make: Callable[..., Any], *args, **options) -> Callable[[], Program]:
 
 FEEDBACK: dict[str, Any] = {"block": None, "error_feedback": "both"}
 HINTS = {
-    "averaging:keep_bitcast_on_cpu": mean(C.cast, "bfloat16"),
+    "compressors.cast:keep_bitcast_on_cpu": mean(C.cast, "bfloat16"),
     "buckets:stored": of("decentralized", SMALL, True),
     "buckets:slices": of("bytegrad", SMALL, block=None),
     "primitives._bundles:slices": of("bytegrad", SMALL),
@@ -82,11 +82,12 @@ HINTS = {
     "primitives.payloads:stored": mean(
         C.minmax_uint8, plan="all_gather", is_simulated=True
     ),
-    "primitives._gathered:zeros_after": mean(C.sign, plan="all_gather"),
-    "compressors.blockwise:stored": of("bytegrad", block=100),
+    "compressors._sums:zeros_after": mean(C.sign, plan="all_gather"),
+    "primitives._owners:stored": of("bytegrad", block=None),
+    "primitives._bundles:stored": mean(C.blockwise, 8, 128, "stochastic", shapes=SMALL),
     "compressors.blockwise:stored_together_on_cpu": of("bytegrad"),
-    "compressors._decoders:stored": of("bytegrad"),
-    "primitives._gathered:stored": mean(
+    "compressors._blocks:stored": of("bytegrad", block=100),
+    "compressors.cast:stored": mean(
         C.cast, "bfloat16", plan="all_gather", is_simulated=True
     ),
     "compressors.numerics:stored": mean(C.blockwise, 4, 100),
@@ -97,8 +98,6 @@ HINTS = {
     "compressors._sparse:zeros_after": lambda: update(
         "ef21", LARGE * 2, compressor=C.randk(0.01, scaled=False)
     ),
-    "compressors.topk:zeros_after": mean(C.dct_topk),
-    "algorithms._cosine_exchange:zeros_after": of("demo", learning_rate=0.1),
     "algorithms.powersgd:delay_on_cpu": of("powersgd", LARGE * 2),
     "algorithms.powersgd:stored": of("powersgd"),
     "algorithms._one_copy:delay_on_cpu": of("low_precision_decentralized", LARGE * 2),

@@ -92,7 +92,7 @@ MUTATIONS = {
     ),
     "same key on every worker": Mutation(
         "rounding errors of workers do not average out",
-        "bagua_jax/primitives/scatter_reduce.py",
+        "bagua_jax/primitives/_owners.py",
         "to_owners, to_all = jax.random.split(worker_key(key, axis))",
         "to_owners, to_all = jax.random.split(key)",
         f"{_ALGORITHMS}/test_keys.py tests/primitives/test_primitives.py",
@@ -137,20 +137,20 @@ MUTATIONS = {
     "errors with the wrong sign": Mutation(
         "decoded minus exact, not exact minus decoded",
         "bagua_jax/primitives/scatter_reduce.py",
-        "unsent = _parts.unsent(compressor, corrected",
-        "unsent = -_parts.unsent(compressor, corrected",
+        "worker=stored(unsent,",
+        "worker=stored(-unsent,",
         "tests/primitives/test_primitives.py -k telescopes",
     ),
     "owners forget their error": Mutation(
         "the error of the second compression is not added back",
-        "bagua_jax/primitives/scatter_reduce.py",
+        "bagua_jax/primitives/_owners.py",
         "mean += error if is_part else",
         "mean += 0 * error[0] if is_part else 0 *",
         "tests/primitives/test_primitives.py -k 'telescopes or error_feedback'",
     ),
     "padding is not cleared": Mutation(
         "padding of the last part changes ranges",
-        "bagua_jax/primitives/scatter_reduce.py",
+        "bagua_jax/primitives/_owners.py",
         "mark(zero_padding(mean, index, n, total, padding))",
         "mark(mean)",
         "tests/primitives/test_primitives.py -k fill",
@@ -478,9 +478,9 @@ MUTATIONS = {
     ),
     "gathers without weights": Mutation(
         "accelerators ignore the weights of a gathered mean",
-        "bagua_jax/primitives/_gathered.py",
-        "not is_one(weights) or prefers_loop",
-        "prefers_loop",
+        "bagua_jax/compressors/_form.py",
+        "if not is_one(weights):",
+        "if False:",
         "tests/primitives/test_gpu_programs.py -k accelerators_weight",
     ),
     "unclipped second gradients": Mutation(

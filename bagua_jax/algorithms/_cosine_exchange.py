@@ -11,10 +11,9 @@ from jax import lax
 
 from bagua_jax import buckets, primitives
 from bagua_jax._internal import link_notes
-from bagua_jax._internal.workarounds.fusion import zeros_after
 from bagua_jax._internal.workarounds.products import matmul
 from bagua_jax.averaging import Averaging
-from bagua_jax.compressors import Compressor, SparsePayload
+from bagua_jax.compressors import Compressor, SparsePayload, _sums
 from bagua_jax.compressors._sparse import add_entries, require_indexable
 from bagua_jax.compressors.dct import block_dct, dct_matrix, join_blocks, split_blocks
 from bagua_jax.compressors.numerics import as_rows
@@ -24,13 +23,7 @@ from bagua_jax.compressors.topk import largest_of_rows
 from bagua_jax.primitives import AxisName, Errors
 from bagua_jax.primitives._encoding import encoded
 from bagua_jax.primitives._excess import dtypes_of, warn_of_gather
-from bagua_jax.primitives._gathered import may_gather_in_pieces
-from bagua_jax.primitives._sparse_sums import (
-    count_entries,
-    count_pieces,
-    prefers_loop,
-    sum_entries,
-)
+from bagua_jax.primitives._gathered import count_pieces
 
 # Memory is read in sectors of eight float32. Visiting single entries moves fewer bytes
 # than a whole pass only if there is at most one of them in so many.
@@ -117,21 +110,20 @@ def _mean_over_senders(
         sparse: whether to decode all messages at once, and divide only their entries.
     """
     dtype = jax.eval_shape(entries, jnp.int32(0))[1].dtype
-    in_a_loop = functools.partial(_mean_in_a_loop, entries, messages, size, sparse)
-    if prefers_loop(len(messages), size, dtype):
-        return in_a_loop()
+    like = jax.ShapeDtypeStruct((size,), dtype)
+    in_turn = functools.partial(_mean_in_turn, entries, messages, like, sparse)
     at_once = functools.partial(_mean_at_once, entries, len(messages), size)
-    return lax.platform_dependent(cpu=in_a_loop, default=at_once)
+    return _sums.in_turn_or_at_once(len(messages), like, in_turn, at_once)
 
 
 def _mean_at_once(entries: _Entries, n: int, size: int) -> jax.Array:
     places, values = jax.vmap(entries)(jnp.arange(n))
-    senders = jnp.maximum(count_entries(places, size), 1)
-    return sum_entries(places, values, size) / senders.astype(values.dtype)
+    senders = jnp.maximum(_sums.count_entries(places, size), 1)
+    return _sums.sum_entries(places, values, size) / senders.astype(values.dtype)
 
 
-def _mean_in_a_loop(
-    entries: _Entries, messages: jax.Array, size: int, sparse: bool
+def _mean_in_turn(
+    entries: _Entries, messages: jax.Array, like: jax.ShapeDtypeStruct, sparse: bool
 ) -> jax.Array:
     n = len(messages)
     everyones = jax.vmap(entries)(jnp.arange(n)) if sparse else None
@@ -141,9 +133,8 @@ def _mean_in_a_loop(
         terms = values, jnp.ones_like(values)
         return [*map(add_entries, sums, (places, places), terms)]
 
-    kinds = jax.eval_shape(entries, jnp.int32(0))[1].dtype, index_dtype(n + 1)
-    zeros = [zeros_after((size,), kind, messages, on="cpu") for kind in kinds]
-    total, senders = lax.fori_loop(0, n, add, zeros)
+    counts = like.update(dtype=index_dtype(n + 1))
+    total, senders = _sums.in_turn(add, n, [like, counts], messages)
     if everyones is None:
         return total / jnp.maximum(senders, 1).astype(total.dtype)
     places = everyones[0]  # repeated places get equal values
@@ -215,11 +206,12 @@ def cosine_averaging(
         node = primitives.node_shard(gradient, axis_name, "demo")
         own, unsent = tiling.run(select, node.gather(node.value), momentum)
         n = primitives.num_peers(axis_name, "demo")
-        pieces = count_pieces(n * message_bytes(size, tiling, gradient.dtype), size)
+        gathered = n * message_bytes(size, tiling, gradient.dtype)
+        pieces = count_pieces(gathered, size, primitives.peer_axis(axis_name))
         whole = functools.partial(gathered_mean, tiling, own, size)
         in_pieces = functools.partial(mean_in_pieces, tiling, own, size, pieces)
         with link_notes.of_a_mean(node.value.nbytes):
-            if pieces > 1 and may_gather_in_pieces(primitives.peer_axis(axis_name)):
+            if pieces > 1:
                 return lax.platform_dependent(cpu=whole, default=in_pieces), unsent
             return whole(), unsent
 

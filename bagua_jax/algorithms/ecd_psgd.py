@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, buckets, resizing
+from bagua_jax import branches, buckets, primitives, resizing
 from bagua_jax.algorithms import shards, weights
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
@@ -149,12 +149,12 @@ def ecd_psgd(
         mixing = graph().steps[0]
         count = branches.increment(state.count)
 
-        def gossip(u, x, offset, key):
+        def gossip(u, x, offset, codec, key):
             check_length(x.size)
             t = count.astype(x.dtype)
             move = offset + u
             z = x + t / 2 * move
-            _, mixed = weights.send(z, compressor, mixing, axis_name, key)
+            _, mixed = weights.send(z, codec, mixing, axis_name, key)
             return x + move, 2 / t * (mixed - x - offset) - u
 
         x, offset = weights.exchange(
@@ -164,6 +164,7 @@ def ecd_psgd(
             state.offset,
             plan=plan,
             batched=True,
+            extras=primitives.own_blocks(compressor, plan, axis_name=axis_name),
             axis_name=axis_name,
             caller=caller,
             padding=compressor.facts.padding,

@@ -83,7 +83,9 @@ def ef21(
     caller = "ef21"
     check_length = compatibility.require_compressor(caller, compressor)
     storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
-    send = gradients.Sender(caller, compressor, axis_name, check_length)
+    send = gradients.Sender(
+        caller, compressor, axis_name, check_length, is_fed_back=True
+    )
 
     def init(params):
         return start_trackers(params, storage, seed)

@@ -118,7 +118,9 @@ def ef21_sgdm(
     checks.require_options(caller, momentum=momentum)
     check_length = compatibility.require_compressor(caller, compressor)
     storage = shards.Storage.of(caller, memory, axis_name, bucket_bytes)
-    send = gradients.Sender(caller, compressor, axis_name, check_length)
+    send = gradients.Sender(
+        caller, compressor, axis_name, check_length, is_fed_back=True
+    )
 
     def init(params):
         zeros = primitives.worker_local(precision.zeros(params), axis_name)

@@ -17,9 +17,10 @@ from bagua_jax.algorithms._assembly import assemble
 from bagua_jax.algorithms._cosine_exchange import cosine_averaging
 from bagua_jax.algorithms._one_copy import Recover, Restart
 from bagua_jax.compressors import Compressor
-from bagua_jax.compressors._decoders import is_cast
+from bagua_jax.compressors.base import form_of
 from bagua_jax.primitives import AxisName, _owned
 from bagua_jax.primitives._excess import warn_of_excess
+from bagua_jax.primitives._own_blocks import static
 
 __all__ = ["Restart", "Sender", "cosine_averaging", "facts_of_mean", "transform"]
 
@@ -119,7 +120,7 @@ def facts_of_mean(compressor: Compressor) -> Facts:
     known = compressor.facts
     has_bound = known.delta is not None or known.max_error is not None
     return Facts(
-        hides_nothing=is_cast(compressor),
+        hides_nothing=form_of(compressor).is_cast,
         stays_finite=has_bound and not known.assumes and known.range is None,
         share=share_of(compressor),
     )
@@ -134,6 +135,8 @@ class Sender:
         compressor: C, stateless.
         axis_name: the workers' axis, or ``("node", "local")``.
         check: the result of ``compatibility.require_compressor``.
+        is_fed_back: whether the error of a message is sent later, as in EF21. If not,
+            each array gets its own blocks; see ``primitives.own_blocks``.
 
     Example:
         >>> import jax.numpy as jnp
@@ -149,6 +152,7 @@ class Sender:
     compressor: Compressor
     axis_name: AxisName
     check: Callable[[int], None] = lambda d: None
+    is_fed_back: bool = False
 
     def __call__(
         self,
@@ -183,18 +187,20 @@ class Sender:
             tree = optax.tree.sub(precision.wide(tree), minus)
             minus = None
 
-        def exchange(x, old, key=None):
+        def exchange(x, old, codec, key=None):
             shard = primitives.node_shard(x, axis_name, caller, padding)
             self.check(shard.value.size)
             sent = precision.wide(shard.value)
             if old is not None:
                 sent = sent - shard.take(old)
             peers = primitives.peer_axis(axis_name)
-            mean, own = primitives.mean_and_own(
-                sent, compressor, axis_name=peers, key=key
-            )
+            mean, own = primitives.mean_and_own(sent, codec, axis_name=peers, key=key)
             return shard.gather(mean), shard.put(own, x if old is None else old)
 
+        if self.is_fed_back:
+            codecs = [(static(compressor),)] * len(plan.buckets)
+        else:
+            codecs = primitives.own_blocks(compressor, plan, axis_name=axis_name)
         mean, own = _owned.map_buckets(
             plan,
             exchange,
@@ -202,6 +208,7 @@ class Sender:
             minus,
             padding=padding,
             keys=key,
+            extras=codecs,
             is_bulky=warn_of_excess(caller, compressor, plan, axis_name),
             batched=True,
         )

@@ -91,13 +91,19 @@ def quantized_gossip(
     def step(x, state, plan):
         key = jax.random.fold_in(state.key, state.count)
 
-        def mix(v, key, topology):
+        def mix(v, codec, key, topology):
             check_length(v.size)
             where = {"axis_name": axis_name, "step": state.count, "key": key}
-            return (primitives.d_lp_s(v, compressor, topology, **where),)
+            return (primitives.d_lp_s(v, codec, topology, **where),)
 
+        codecs = primitives.own_blocks(compressor, plan, axis_name=axis_name)
         (mixed,) = plan.map(
-            mix, x, keys=key, rotation=(graph(), state.count), batched=True
+            mix,
+            x,
+            keys=key,
+            extras=codecs,
+            rotation=(graph(), state.count),
+            batched=True,
         )
         return mixed, QuantizedGossipState(branches.increment(state.count), state.key)
 

@@ -3,6 +3,8 @@
 from collections.abc import Callable
 
 from bagua_jax._internal import submodules as _submodules
+from bagua_jax.compressors._blocks import Blocks
+from bagua_jax.compressors._sparse import Entries
 from bagua_jax.compressors.base import Compressor, CompressorFacts, Payload
 from bagua_jax.compressors.blockwise import BlockwisePayload, blockwise
 from bagua_jax.compressors.cast import cast
@@ -31,11 +33,13 @@ from bagua_jax.compressors.topk import SparsePayload, block_topk, threshold, top
 
 __all__ = [
     "REGISTRY",
+    "Blocks",
     "BlockwisePayload",
     "ChainPayload",
     "Compressor",
     "CompressorFacts",
     "DitheredPayload",
+    "Entries",
     "HadamardPayload",
     "MinMaxPayload",
     "NaturalPayload",

@@ -6,15 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from bagua_jax._internal.workarounds import rounding
-from bagua_jax.compressors.base import Compressor, Payload
-
-
-def bfloat16_bits(
-    key: jax.Array | None, x: jax.Array, state: Any
-) -> tuple[jax.Array, Any]:
-    """The ``compress`` of ``cast("bfloat16")``, which needs no barrier after it."""
-    del key
-    return jax.lax.bitcast_convert_type(rounding.to_bfloat16(x), jnp.uint16), state
+from bagua_jax.compressors.base import Compressor, Payload, form_of
 
 
 def as_sent(
@@ -35,6 +27,6 @@ def as_sent(
         return rounding.keep_bits(leaf) if may_be_cast else leaf
 
     payload, state = compressor.compress(key, x, state)
-    if compressor.compress is bfloat16_bits:
+    if form_of(compressor).is_cast:  # it keeps its own cast
         return payload, state
     return jax.tree.map(kept, payload), state

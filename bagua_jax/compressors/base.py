@@ -6,10 +6,13 @@ from typing import Any, Literal, NamedTuple
 import jax
 import numpy as np
 
+from bagua_jax.compressors._form import Form, Plain
+
 __all__ = ["Compressor", "CompressorFacts", "Payload"]
 
 Payload = Any
 """A pytree of arrays in the dtypes in which they are sent."""
+Shapes = tuple[tuple[int, ...], ...]
 
 
 class CompressorFacts(NamedTuple):
@@ -48,6 +51,11 @@ class CompressorFacts(NamedTuple):
             in ``chain``.
         own_draws: whether workers draw their own random numbers in ``mean_and_own``,
             although a common draw would let them sum their payloads.
+        block: for a stateless compressor, the consecutive elements that share a scale,
+            if each array should get its own blocks in exchanges without error
+            feedback. ``None`` if it is defined on the whole vector of a bucket.
+        for_leaves: ``(compressor, shapes) -> Compressor`` of a vector that joins leaves
+            of these shapes, if that is another one, as for ``powersgd``.
     """
 
     name: str
@@ -64,6 +72,8 @@ class CompressorFacts(NamedTuple):
     range: tuple[float, float] | None = None
     quantizer: "Compressor | None" = None
     own_draws: bool = False
+    block: int | None = None
+    for_leaves: "Callable[[Compressor, Shapes], Compressor] | None" = None
 
     @property
     def _is_summed(self) -> bool:
@@ -84,6 +94,9 @@ class Compressor(NamedTuple):
         add: for sparse payloads, ``(total, payload) -> total + x_hat`` without a dense
             vector for each payload; ``None`` for others. ``total`` is [d] float32 or
             wider.
+        form: :class:`Blocks` or :class:`Entries`, whose method ``compressor`` sets it;
+            or ``None``. A form only makes exchanges faster. If you replace a function
+            that it stands for, it is ignored.
     """
 
     init: Callable[[Any], Any]
@@ -91,6 +104,17 @@ class Compressor(NamedTuple):
     decompress: Callable[[Payload, Any], jax.Array]
     facts: CompressorFacts
     add: Callable[[jax.Array, Payload], jax.Array] | None = None
+    form: Form | None = None
+
+
+def form_of(compressor: Compressor) -> Form:
+    """Return the form with which exchanges work on the compressor's payloads."""
+    stated = compressor.form
+    if stated is None:
+        return Plain(compressor.decompress, compressor.add)
+    if stated.describes(compressor.compress, compressor.decompress):
+        return stated
+    return Plain(compressor.decompress)  # `add` was the form's, too
 
 
 def stateless(x: Any) -> tuple[()]:

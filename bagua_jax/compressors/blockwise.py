@@ -3,48 +3,35 @@
 import dataclasses
 import math
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.typing import DTypeLike
 
 from bagua_jax._internal.arguments import require, require_choice, require_integer
-from bagua_jax._internal.workarounds.fusion import stored, stored_together_on_cpu
+from bagua_jax._internal.workarounds.fusion import stored_together_on_cpu
 from bagua_jax._internal.workarounds.tracing import traced_once
-from bagua_jax.compressors._decoders import InBlocks
+from bagua_jax.compressors._blocks import Blocks, BlockwisePayload
 from bagua_jax.compressors.base import (
     Compressor,
     CompressorFacts,
-    require_key,
-    stateless,
 )
 from bagua_jax.compressors.numerics import (
-    as_rows,
+    _is_up,
     exponent,
     extrema,
     is_finite,
-    joined,
     over_power,
     power_of_two,
-    randomly_up,
     row_shape,
-    saturate,
     unit_scale,
     whole_bytes,
 )
-from bagua_jax.compressors.packing import pack, packed_bytes, unpack
+from bagua_jax.compressors.packing import packed_bytes
 
 __all__ = ["BlockwisePayload", "blockwise"]
-
-
-class BlockwisePayload(NamedTuple):
-    """The payload that :func:`blockwise` sends."""
-
-    codes: jax.Array  # packed uint8
-    ranges: jax.Array  # [blocks, 2] float32, smallest and largest element
 
 
 _TINY = float(np.finfo(np.float32).tiny)
@@ -125,23 +112,20 @@ def _anchored_values(
 
 @dataclasses.dataclass(frozen=True)
 class _Quantizer:
-    """The functions of :func:`blockwise`, of a vector and of its blocks."""
+    """The functions of :func:`blockwise` on blocks [k, width]."""
 
-    name: str
     max_code: int
-    block: int
-    stochastic: bool
     keep_zero: bool
 
-    def encode(
-        self, key: jax.Array | None, rows: jax.Array
+    def to_codes(
+        self, rows: jax.Array, noise: jax.Array | None
     ) -> tuple[jax.Array, jax.Array]:
-        """Return uint8 codes like the blocks [k, width], and their ranges [k, 2]."""
+        """Return uint8 codes like the blocks, and their ranges [k, 2]."""
 
         def rounded(level):
-            if self.stochastic:
+            if noise is not None:
                 below = jnp.floor(level)
-                level = below + randomly_up(require_key(self.name, key), level - below)
+                level = below + _is_up(noise, level - below)
             return jnp.rint(level)
 
         to_codes = _anchored_codes if self.keep_zero else _even_codes
@@ -149,41 +133,21 @@ class _Quantizer:
         ranges = jnp.concatenate([low, high], axis=-1)
         return whole_bytes(to_codes(rows, low, high, self.max_code, rounded)), ranges
 
-    def decode(
-        self, codes: jax.Array, ranges: jax.Array, dtype: DTypeLike
-    ) -> jax.Array:
-        """Invert :meth:`encode`."""
+    def to_values(self, codes: jax.Array, ranges: jax.Array) -> jax.Array:
+        """Invert :meth:`to_codes`."""
         low, high = ranges[:, :1], ranges[:, 1:]
         finite = is_finite(low) & is_finite(high)
         low, high = (jnp.where(finite, end, jnp.nan) for end in (low, high))
-        return self._values(codes, low, high, dtype)
+        return self._values(codes, low, high)
 
     def round(self, rows: jax.Array) -> jax.Array:
-        """Encode and decode float32 blocks without a key, and with one grid."""
-        codes, _ = self.encode(None, rows)
-        return self._values(codes, *extrema(rows), rows.dtype)
+        """Encode and decode blocks with nearest rounding, and with one grid."""
+        codes, _ = self.to_codes(rows, None)
+        return self._values(codes, *extrema(rows))
 
-    def _values(
-        self, codes: jax.Array, low: jax.Array, high: jax.Array, dtype: DTypeLike
-    ) -> jax.Array:
+    def _values(self, codes: jax.Array, low: jax.Array, high: jax.Array) -> jax.Array:
         to_values = _anchored_values if self.keep_zero else _even_values
-        rows = to_values(codes.astype(jnp.float32), low, high, self.max_code)
-        return saturate(rows, dtype)
-
-    def compress(
-        self, key: jax.Array | None, x: jax.Array, state: tuple[()]
-    ) -> tuple[BlockwisePayload, tuple[()]]:
-        rows = as_rows(x.astype(jnp.float32), self.block, "edge")
-        codes, ranges = self.encode(key, rows)
-        codes = joined(codes, x.shape[0])
-        return BlockwisePayload(pack(codes, self.max_code + 1), ranges), state
-
-    def blocks(self, payload: BlockwisePayload, like: Any) -> jax.Array:
-        count = math.prod(like.shape)
-        codes = as_rows(unpack(payload.codes, self.max_code + 1, count), self.block)
-        if codes.size > count:  # a CPU would not vectorize the padding with the decoder
-            codes = stored(codes, on="cpu", is_private=True)
-        return self.decode(codes, payload.ranges, like.dtype)
+        return to_values(codes.astype(jnp.float32), low, high, self.max_code)
 
 
 def blockwise(
@@ -282,7 +246,16 @@ def blockwise(
     max_code = 2**bits - 1
     stochastic = rounding == "stochastic"
     steps = max_code - bool(keep_zero)  # no step exceeds the range divided by this
-    quantizer = _Quantizer(name, max_code, block, stochastic, bool(keep_zero))
+    quantizer = _Quantizer(max_code, bool(keep_zero))
+    form = Blocks(
+        block,
+        max_code + 1,
+        quantizer.to_codes,
+        quantizer.to_values,
+        is_random=stochastic,
+        _ignores_filling=True,
+        _round=quantizer.round,
+    )
 
     def payload_bytes(like):
         count = math.prod(like.shape)
@@ -307,9 +280,8 @@ def blockwise(
         omega=relative_error if stochastic else None,
         delta=None if stochastic else lambda d: 1 - relative_error(d),
         payload_bytes=payload_bytes,
-        padding="edge",
         source="derived; sharp",
         attained=attained,
         max_error=(2 if stochastic else 1) / steps,
     )
-    return Compressor(stateless, quantizer.compress, InBlocks(quantizer.blocks), facts)
+    return form.compressor(facts)

@@ -1,20 +1,74 @@
 """Rounding to a narrower floating-point format."""
 
+import dataclasses
 import math
+from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.typing import DTypeLike
+from jax.typing import ArrayLike, DTypeLike
 
 from bagua_jax._internal.workarounds import rounding
-from bagua_jax.compressors._decoders import Widen
-from bagua_jax.compressors._sending import bfloat16_bits
+from bagua_jax._internal.workarounds.fusion import keep_bitcast_on_cpu, stored
+from bagua_jax._internal.worker_weights import of_worker, times_weight
+from bagua_jax.compressors._form import MAX_UNROLLED, Form, Messages, sum_of_rows
 from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
 
 __all__ = ["cast"]
 
 _FORMATS = ("bfloat16", "float16", "float8_e4m3fn", "float8_e5m2")
+MAX_READ_DIRECTLY = 2
+"""The mean of so many casts is not stored: they have no more bytes than it."""
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Cast(Form):
+    """The form whose payload has the bits of a narrow float, in any shape."""
+
+    dtype: np.dtype
+
+    def compress(self, key: Any, x: jax.Array, state: Any) -> tuple[jax.Array, Any]:
+        del key
+        if self.dtype == jnp.bfloat16:
+            return lax.bitcast_convert_type(rounding.to_bfloat16(x), jnp.uint16), state
+        wire = jnp.dtype(f"uint{8 * self.dtype.itemsize}")
+        bits = lax.bitcast_convert_type(x.astype(self.dtype), wire)
+        return rounding.keep_bits(bits), state
+
+    def decompress(self, payload: jax.Array, like: Any) -> jax.Array:
+        return lax.bitcast_convert_type(payload, self.dtype).astype(like.dtype)
+
+    def describes(self, compress: Any, decompress: Any) -> bool:
+        return compress == self.compress and decompress == self.decompress
+
+    @property
+    def is_cast(self) -> bool:
+        return True
+
+    def with_residual(self, x: jax.Array, payload: Any) -> tuple[Any, jax.Array]:
+        return super().with_residual(x, keep_bitcast_on_cpu(payload))
+
+    def total(
+        self, payloads: Any, like: Any, weights: ArrayLike = 1.0, divisor: int = 1
+    ) -> jax.Array:
+        if len(payloads) > MAX_UNROLLED:
+            return super().total(payloads, like, weights, divisor)
+        rows = [
+            self.decompress(row, like) for row in payloads
+        ]  # stacked rows stay apart
+        terms = (times_weight(x, of_worker(weights, k)) for k, x in enumerate(rows))
+        return sum_of_rows(terms, divisor)
+
+    def mean_of_messages(
+        self, messages: Messages, like: Any, weights: ArrayLike
+    ) -> jax.Array:
+        n = len(messages.packed)
+        if n > MAX_UNROLLED:
+            return super().mean_of_messages(messages, like, weights)
+        mean = self.mean(messages.packed, like, weights)
+        return mean if n <= MAX_READ_DIRECTLY else stored(mean, on="all")
 
 
 def cast(dtype: DTypeLike) -> Compressor:
@@ -75,24 +129,18 @@ def cast(dtype: DTypeLike) -> Compressor:
             "vectors unchanged, use identity()."
         )
     target = jnp.dtype(name)
-    wire = jnp.dtype(f"uint{8 * target.itemsize}")
     info = jnp.finfo(target)
     unit = float(info.eps) / 2
-
-    def compress(key, x, state):
-        del key
-        bits = lax.bitcast_convert_type(x.astype(target), wire)
-        return rounding.keep_bits(bits), state
 
     facts = CompressorFacts(
         name=f"cast({name})",
         unbiased=False,
         delta=lambda d: 1 - (unit / (1 + unit)) ** 2,
-        payload_bytes=lambda like: math.prod(like.shape) * np.dtype(wire).itemsize,
+        payload_bytes=lambda like: math.prod(like.shape) * target.itemsize,
         source="round to nearest even, normal range",
         padding="edge",
         assumes="magnitudes in the format's normal range",
         range=(float(info.smallest_subnormal), float(info.max)),
     )
-    encode = bfloat16_bits if target == jnp.bfloat16 else compress
-    return Compressor(stateless, encode, Widen(target, encode), facts)
+    form = _Cast(target)
+    return Compressor(stateless, form.compress, form.decompress, facts, form=form)

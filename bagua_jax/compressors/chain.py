@@ -7,8 +7,8 @@ import jax
 import jax.numpy as jnp
 
 from bagua_jax._internal.precision import wide_dtype
-from bagua_jax.compressors._sparse import Scatter
-from bagua_jax.compressors.base import Compressor, CompressorFacts, Payload
+from bagua_jax.compressors._sparse import Entries
+from bagua_jax.compressors.base import Compressor, CompressorFacts, Payload, form_of
 from bagua_jax.compressors.blockwise import blockwise
 from bagua_jax.compressors.topk import topk
 
@@ -155,8 +155,8 @@ def chain(
         range=second.range,
         quantizer=quantizer,
     )
-    adds = None if sparsifier.add is None else add
-    if isinstance(scatter := sparsifier.decompress, Scatter):
-        entries = Scatter(lambda p, like: scatter.entries(dequantize(p, like), like))
-        return Compressor(init, compress, entries, facts, adds)
-    return Compressor(init, compress, decompress, facts, adds)
+    if (read := form_of(sparsifier).entries) is not None:
+        form = Entries(lambda payload, like: read(dequantize(payload, like), like))
+        return form.compressor(compress, facts)._replace(init=init)
+    has_add = sparsifier.add is not None and sparsifier.form is None
+    return Compressor(init, compress, decompress, facts, add if has_add else None)

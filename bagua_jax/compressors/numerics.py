@@ -453,6 +453,11 @@ def _mix_bits(x: jax.Array) -> jax.Array:
 def randomly_up(key: jax.Array, fraction: jax.Array) -> jax.Array:
     """Return 1 with probability ``fraction`` in [0, 1), else 0; exact to 2^-32."""
     bits = random_bits(jax.random.bits(key, (2,), jnp.uint32), fraction.shape)
+    return _is_up(bits, fraction)
+
+
+def _is_up(bits: jax.Array, fraction: jax.Array) -> jax.Array:
+    """Do :func:`randomly_up` with given random bits."""
     return (bits < (fraction * 2.0**32).astype(jnp.uint32)).astype(fraction.dtype)
 
 

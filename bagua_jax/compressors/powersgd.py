@@ -1,7 +1,7 @@
 """Low-rank approximation by one power iteration per step."""
 
+import dataclasses
 import functools
-import itertools
 import math
 from typing import Any, NamedTuple
 
@@ -13,8 +13,7 @@ from bagua_jax._internal.arguments import require_integer
 from bagua_jax._internal.workarounds.decompositions import qr
 from bagua_jax._internal.workarounds.products import matmul, transposed_matmul
 from bagua_jax.compressors import numerics
-from bagua_jax.compressors._by_leaf import ByLeaf, Shapes
-from bagua_jax.compressors.base import Compressor, CompressorFacts
+from bagua_jax.compressors.base import Compressor, CompressorFacts, Shapes
 from bagua_jax.compressors.numerics import saturate, unit_scale
 
 __all__ = ["PowerSGDPayload", "powersgd"]
@@ -25,6 +24,20 @@ class PowerSGDPayload(NamedTuple):
 
     left: jax.Array  # [m, r] float32, orthonormal columns
     right: jax.Array  # [c, r] float32, divided by sqrt(m)
+
+
+@jax.tree_util.register_dataclass
+@dataclasses.dataclass(frozen=True)
+class _OfLeaves:
+    """A state that tells ``compress`` the leaves of its vector, also through wrappers.
+
+    Attributes:
+        q: the factors Q of all factored matrices, one below the other.
+        matrices: the rows and columns of each leaf.
+    """
+
+    q: jax.Array
+    matrices: Shapes = dataclasses.field(metadata={"static": True})
 
 
 def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
@@ -100,6 +113,8 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
     def compress(key, x, state):
         del key
         d, x = x.shape[0], x.astype(jnp.float32)
+        if isinstance(state, _OfLeaves):
+            return _factors_of_leaves(x, state, rank)
         if not is_factored(d):
             return x, state
         return _factors(x, _matrix_shape(d), state)
@@ -134,47 +149,58 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
         source="derived; sharp",
         attained=attained,
         assumes="a first Q drawn independently of the vector, and the mean over it",
+        for_leaves=functools.partial(_for_leaves, rank, seed),
     )
-    by_leaf = ByLeaf(compress, functools.partial(_for_leaves, rank, seed))
-    return Compressor(init, by_leaf, decompress, facts)
+    return Compressor(init, compress, decompress, facts)
 
 
-def _for_leaves(rank: int, seed: int, shapes: Shapes) -> Compressor:
-    """Make the compressor of a vector that joins leaves of these shapes.
-
-    Its state has the factors Q of all matrices, one below the other.
-    """
-    flat = powersgd(rank, seed)
-    matrices = [numerics.squarest(shape) for shape in shapes]
-    is_factored = [2 * rank * (m + c) < m * c for m, c in matrices]
-    if not any(is_factored):
+def _for_leaves(rank: int, seed: int, flat: Compressor, shapes: Shapes) -> Compressor:
+    """Adapt ``powersgd``, or a wrapper of it, to a vector that joins such leaves."""
+    matrices = tuple(numerics.squarest(shape) for shape in shapes)
+    factored = [matrix for matrix in matrices if _saves_half(matrix, rank)]
+    size = sum(m * c for m, c in matrices)
+    state = jax.eval_shape(flat.init, jax.ShapeDtypeStruct((size,), jnp.float32))
+    has_own_state = getattr(state, "shape", ()) != (_matrix_shape(size)[1], rank)
+    if not factored or has_own_state:
         return flat
-    sizes = [m * c for m, c in matrices]
-    factored = list(itertools.compress(matrices, is_factored))
-    columns = [c for _, c in factored]
+    columns = sum(c for _, c in factored)
 
     def init(x):
-        q = jax.random.normal(jax.random.key(seed), (sum(columns), rank))
+        q = jax.random.normal(jax.random.key(seed), (columns, rank))
         return q.astype(jnp.float32)
 
     def compress(key, x, state):
-        if len(state) != sum(columns):  # it was made for the flat vector
+        if len(state) != columns:  # it was made for the flat vector
             return flat.compress(key, x, state)
-        old = iter(jax.lax.split(state, columns))
-        payloads: list[Any] = list(jax.lax.split(x.astype(jnp.float32), sizes))
-        new = []
-        for k in itertools.compress(range(len(shapes)), is_factored):
-            payloads[k], q = _factors(payloads[k], matrices[k], next(old))
-            new.append(q)
-        return payloads, jnp.concatenate(new)
+        payloads, new = flat.compress(key, x, _OfLeaves(state, matrices))
+        return payloads, new.q
 
-    sent = sum(sizes) + sum(rank * (m + c) - m * c for m, c in factored)
-    facts = flat.facts._replace(payload_bytes=lambda like: 4 * sent)
+    sent = size + sum(rank * (m + c) - m * c for m, c in factored)
+    facts = flat.facts._replace(payload_bytes=lambda like: 4 * sent, for_leaves=None)
     return Compressor(init, compress, flat.decompress, facts)
 
 
+def _saves_half(matrix: tuple[int, ...], rank: int) -> bool:
+    return 2 * rank * sum(matrix) < math.prod(matrix)
+
+
+def _factors_of_leaves(
+    x: jax.Array, state: _OfLeaves, rank: int
+) -> tuple[list[Any], _OfLeaves]:
+    """Return the factors of each large matrix, and the other leaves as they are."""
+    matrices = state.matrices
+    factored = [k for k, matrix in enumerate(matrices) if _saves_half(matrix, rank)]
+    old = jax.lax.split(state.q, [matrices[k][1] for k in factored])
+    payloads: list[Any] = list(jax.lax.split(x, [m * c for m, c in matrices]))
+    new = []
+    for k, q in zip(factored, old, strict=True):
+        payloads[k], q = _factors(payloads[k], matrices[k], q)
+        new.append(q)
+    return payloads, _OfLeaves(jnp.concatenate(new), matrices)
+
+
 def _factors(
-    x: jax.Array, shape: tuple[int, int], q: jax.Array
+    x: jax.Array, shape: tuple[int, ...], q: jax.Array
 ) -> tuple[PowerSGDPayload, jax.Array]:
     """Take one power iteration on a vector, padded to a matrix; also return Q'."""
     rows, columns = shape

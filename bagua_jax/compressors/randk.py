@@ -11,12 +11,11 @@ from jax import lax
 from bagua_jax._internal.arguments import require_choice, require_share
 from bagua_jax._internal.precision import wide, wide_dtype
 from bagua_jax.compressors import _short_draws
-from bagua_jax.compressors._sparse import Scatter, require_indexable
+from bagua_jax.compressors._sparse import Entries, require_indexable
 from bagua_jax.compressors.base import (
     Compressor,
     CompressorFacts,
     require_key,
-    stateless,
 )
 from bagua_jax.compressors.numerics import kept, poisoned, saturate, seeded
 from bagua_jax.compressors.packing import summable, summed_word
@@ -132,8 +131,7 @@ def randk(
         source="exact for every x",
         attained=np.ones,
     )
-    decompress = Scatter(entries)
-    return Compressor(stateless, compress, decompress, facts, decompress.add)
+    return Entries(entries).compressor(compress, facts)
 
 
 def _draw_seed(key: jax.Array, shared: bool) -> jax.Array:

@@ -13,9 +13,8 @@ from bagua_jax._internal.arguments import (
     require_share,
 )
 from bagua_jax._internal.precision import wide, wide_dtype
-from bagua_jax._internal.workarounds.fusion import zeros_after
-from bagua_jax.compressors._sparse import Scatter, require_indexable
-from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
+from bagua_jax.compressors._sparse import Entries, require_indexable, scattered
+from bagua_jax.compressors.base import Compressor, CompressorFacts
 from bagua_jax.compressors.numerics import (
     as_rows,
     kept,
@@ -63,11 +62,8 @@ def largest_of_rows(
 
 def rows_of_sparse(payload: SparsePayload, rows: int, width: int) -> jax.Array:
     """Scatter the elements into [rows, width] of zeros."""
-    full = zeros_after((rows * width,), payload.values.dtype, payload.values, on="cpu")
-    full = full.at[places_of_sparse(payload, rows, width)].set(
-        payload.values, mode="promise_in_bounds", unique_indices=True
-    )
-    return full.reshape(rows, width)
+    places = places_of_sparse(payload, rows, width)
+    return scattered(places, payload.values, rows * width).reshape(rows, width)
 
 
 def places_of_sparse(payload: SparsePayload, rows: int, width: int) -> jax.Array:
@@ -207,8 +203,7 @@ def _topk_compressor(name: str, ratio: float, block: int | None) -> Compressor:
         source="derived; sharp",
         attained=attained,
     )
-    decompress = Scatter(entries)
-    return Compressor(stateless, compress, decompress, facts, decompress.add)
+    return Entries(entries).compressor(compress, facts)
 
 
 def threshold(value: float = 1e-3, capacity_ratio: float = 0.05) -> Compressor:

@@ -25,6 +25,7 @@ from bagua_jax.primitives import (
     shards,
 )
 from bagua_jax.primitives._mixing import conserving
+from bagua_jax.primitives._own_blocks import own_blocks
 from bagua_jax.primitives._pull import pull
 from bagua_jax.primitives._server import from_server
 from bagua_jax.primitives.collectives import *  # noqa: F403
@@ -34,7 +35,7 @@ from bagua_jax.primitives.payloads import *  # noqa: F403
 from bagua_jax.primitives.scatter_reduce import *  # noqa: F403
 from bagua_jax.primitives.shards import *  # noqa: F403
 
-__all__ = ["conserving", "from_server", "pull"]
+__all__ = ["conserving", "from_server", "own_blocks", "pull"]
 __all__ += replication.__all__
 __all__ += collectives.__all__
 __all__ += shards.__all__

@@ -1,4 +1,4 @@
-"""ScatterReduce in which the arrays of a bucket share messages, but no block."""
+"""Means through owners in which a bucket's arrays share messages, but no block."""
 
 import dataclasses
 import functools
@@ -8,39 +8,47 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.typing import ArrayLike
 
 from bagua_jax._internal.replication import AxisName, axis_names, axis_size, peer_axis
 from bagua_jax._internal.workarounds.cut_marks import mark
 from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax.buckets import Layout
 from bagua_jax.compressors import Compressor
-from bagua_jax.primitives import _bundles, _encoding, _parts
+from bagua_jax.primitives import _bundles, _encoding, _owners
 from bagua_jax.primitives._bundles import Bundle
-from bagua_jax.primitives.collectives import all_to_all, all_weights
-from bagua_jax.primitives.payloads import narrow, pack, row_of, unpack, wide_dtype
-from bagua_jax.primitives.scatter_reduce import _gather_parts, _warn_if_flat
+from bagua_jax.primitives.payloads import narrow
 from bagua_jax.primitives.shards import empty_like, node_shard, pad
 
 
 def is_needed(plan: Layout, compressor: Compressor) -> bool:
-    """Return whether ``blockwise`` could round an array to zero next to another.
+    """Return whether a block could round an array to zero next to another.
 
     Only for an exchange without error feedback, which would send that array later.
     """
     has_neighbours = len(plan.buckets) < len(plan.leaves)
-    return has_neighbours and _bundles.quantizer_of(compressor) is not None
+    return has_neighbours and compressor.facts.block is not None
 
 
 def mean[Tree](
-    tree: Tree, plan: Layout, compressor: Compressor, axis_name: AxisName
+    tree: Tree,
+    plan: Layout,
+    compressor: Compressor,
+    axis_name: AxisName,
+    key: jax.Array | None,
+    weight: ArrayLike = 1.0,
+    is_bulky: bool = False,
 ) -> Tree:
     """Average a tree; each array is cut into parts and blocks as if it were alone.
 
     Args:
         tree: this worker's tree.
         plan: its bucket layout.
-        compressor: stateless and deterministic.
+        compressor: stateless.
         axis_name: as in ``c_lp_s``.
+        key: equal on all workers; buckets derive their own.
+        weight: as in ``c_lp_s``.
+        is_bulky: as in ``Layout.collect``.
 
     Returns:
         The mean, in the dtypes of the tree; invariant.
@@ -50,33 +58,35 @@ def mean[Tree](
         part of each array. Arrays whose payloads would be no smaller are sent exactly.
     """
 
-    def form_of(arrays):
+    def cut_of(arrays):
         sizes = tuple(x.size for x in arrays)
-        return _Form(sizes, arrays[0].dtype, compressor, axis_names(axis_name))
+        return _Cut(sizes, arrays[0].dtype, compressor, axis_names(axis_name))
 
     leaves = [jnp.asarray(x) for x in jax.tree.leaves(tree)]
-    forms = [form_of([leaves[i] for i in bucket]) for bucket in plan.buckets]
+    cuts = [cut_of([leaves[i] for i in bucket]) for bucket in plan.buckets]
     results = plan.collect(
-        _exchange,
+        functools.partial(_exchange, weight=weight),
         tree,
+        keys=key,
+        is_bulky=is_bulky,
         batched=True,
-        extras=[(form,) for form in forms],
-        _join=lambda vectors: form_of(vectors).join(vectors),
+        extras=[(cut,) for cut in cuts],
+        _join=lambda vectors: cut_of(vectors).join(vectors),
     )
     means = [x if x.size else empty_like(x) for x in leaves]
-    for bucket, form, tables in zip(plan.buckets, forms, results, strict=True):
-        for k, vector in form.split(tables).items():
+    for bucket, cut, tables in zip(plan.buckets, cuts, results, strict=True):
+        for k, vector in cut.split(tables).items():
             means[bucket[k]] = vector.reshape(leaves[bucket[k]].shape)
     return plan.structure.unflatten(means)
 
 
 @dataclasses.dataclass(frozen=True)
-class _Form:
+class _Cut:
     """How the arrays of a bucket become tables with a row for each device; static."""
 
     sizes: tuple[int, ...]
     dtype: np.dtype
-    compressor: Compressor
+    compressor: Compressor = dataclasses.field(compare=False)  # all buckets share it
     axes: tuple[str, ...]
 
     @property
@@ -100,10 +110,10 @@ class _Form:
         """The tables that share an encoder."""
         tables = [self.table(group) for group in self.groups]
         if not self.exact:
-            return _bundles.plan(self.compressor, tables)
+            return _bundles.plan(self.compressor, tables, has_one_key=True)
         *coded, exact = tables
-        last = Bundle((len(coded),), exact.shape[1:], 1, _bundles.EXACT)
-        return [*_bundles.plan(self.compressor, coded), last]
+        last = Bundle((len(coded),), exact.shape[1:], 1, _bundles.EXACT, is_exact=True)
+        return [*_bundles.plan(self.compressor, coded, has_one_key=True), last]
 
     def table(self, group: Sequence[int]) -> jax.ShapeDtypeStruct:
         """Return the type of the table of some arrays."""
@@ -133,45 +143,34 @@ class _Form:
         return vectors
 
 
-def _exchange(tables: list[jax.Array], form: _Form) -> list[jax.Array]:
-    """Average the result of ``form.join``; return a table for each bundle."""
+def _exchange(
+    tables: list[jax.Array], cut: _Cut, weight: ArrayLike, key: jax.Array | None = None
+) -> list[jax.Array]:
+    """Average the result of ``cut.join``; return a table for each bundle."""
     if not tables:
         return []
-    axis = peer_axis(form.axes)
+    axis = peer_axis(cut.axes)
     n = axis_size(axis)
-    if form.has_nodes:
-        shard = node_shard(tables[0].reshape(-1), form.axes, "c_lp_s").value
-        lengths = [form.table(group).shape[1] for group in form.groups]
-        tables = _bundles.join(
-            form.bundles, lax.split(shard.reshape(n, -1), lengths, 1)
-        )
-    codecs = [bundle.compressor for bundle in form.bundles]
-    parts = [jax.ShapeDtypeStruct(x.shape[1:], wide_dtype(x)) for x in tables]
-
-    def encode(codec, rows):
-        rows = rows.astype(form.dtype if codec is _bundles.EXACT else wide_dtype(rows))
-        return jax.vmap(lambda row: codec.compress(None, row, ())[0])(rows)
-
-    if codecs != [_bundles.EXACT]:
-        for table in tables:
-            _encoding.refuse_derivatives(form.compressor, table)
-    payloads = list(map(encode, codecs, tables))
-    like = jax.eval_shape(row_of, payloads)
-    message = pack(payloads)
-    if not form.has_nodes:
-        name = form.compressor.facts.name
-        _warn_if_flat(
-            n, sum(form.sizes), form.dtype.itemsize, message.nbytes // n, name
-        )
-    arrived = unpack(all_to_all(message, axis), like)
-    average = functools.partial(_parts.mean, weights=all_weights(1.0, axis))
-    means = [mark(x)[None] for x in map(average, codecs, arrived, parts)]
-    gathered = _gather_parts(list(map(encode, codecs, means)), like, form.axes)
-    decoded = map(_parts.decode, codecs, gathered, parts)
+    if cut.has_nodes:
+        shard = node_shard(tables[0].reshape(-1), cut.axes, "c_lp_s").value
+        lengths = [cut.table(group).shape[1] for group in cut.groups]
+        tables = _bundles.join(cut.bundles, lax.split(shard.reshape(n, -1), lengths, 1))
+    are_exact = [bundle.is_exact for bundle in cut.bundles]
+    vectors = [bundle.parts(cut.dtype) for bundle in cut.bundles]
+    if not all(are_exact):  # then exact arrays travel as bytes, too
+        _encoding.refuse_derivatives(cut.compressor, *tables)
+    to_owners, to_all = _owners.keys_of_hops(key, axis)
+    encode = functools.partial(_owners.encode, key=to_owners)
+    means, _ = _owners.through_owners(
+        vectors,
+        list(map(encode, vectors, tables)),
+        [None] * len(tables),
+        exact=jax.ShapeDtypeStruct((sum(cut.sizes),), cut.dtype),
+        axis_name=cut.axes,
+        key=to_all,
+        weight=weight,
+    )
     return [
-        narrow(
-            stored(mark(x), on="cpu", is_private=codec is not _bundles.EXACT),
-            form.dtype,
-        )
-        for codec, x in zip(codecs, decoded, strict=True)
+        narrow(stored(mark(x), on="cpu", is_private=not is_exact), cut.dtype)
+        for x, is_exact in zip(means, are_exact, strict=True)
     ]

@@ -14,10 +14,10 @@ from jax.typing import ArrayLike
 from bagua_jax._internal.replication import AxisName, axis_names, axis_size, peer_axis
 from bagua_jax._internal.workarounds.cut_marks import mark
 from bagua_jax.compressors import Compressor
-from bagua_jax.compressors._decoders import is_cast
+from bagua_jax.compressors.base import form_of
 from bagua_jax.primitives._gathered import gathered_mean
+from bagua_jax.primitives._owners import Parts, through_owners
 from bagua_jax.primitives.payloads import narrow, wide_dtype
-from bagua_jax.primitives.scatter_reduce import _through_owners
 from bagua_jax.primitives.shards import pad
 
 
@@ -27,7 +27,7 @@ def can_come_first(
     """Return whether a compressor is a cast, and nothing is added up before it."""
     leaves = map(jnp.asarray, jax.tree.leaves(tree))
     return (
-        is_cast(compressor)
+        form_of(compressor).is_cast
         and plan in ("all_gather", "scatter_reduce")
         and len(axis_names(axis_name)) == 1
         and all(x.size and wide_dtype(x) == jnp.float32 for x in leaves)
@@ -55,8 +55,16 @@ def exchange(
         return gathered_mean(bits, compressor, like, axis, weight), None
     n = axis_size(axis)
     rows = mark(pad(bits, bits.size + -bits.size % n)).reshape(n, -1)
-    gathered, owner_error = _through_owners(
-        rows, compressor, owner_error, like, axis_name, None, weight
+    part = jax.ShapeDtypeStruct(rows.shape[1:], jnp.float32)
+    (gathered,), (owner_error,) = through_owners(
+        [Parts(compressor, part, bits.size)],
+        [rows],
+        [owner_error],
+        exact=like,
+        axis_name=axis_name,
+        key=None,
+        weight=weight,
+        read=lambda _, payloads: payloads,
     )
     return gathered.reshape(-1)[: bits.size], owner_error
 

@@ -7,8 +7,10 @@ import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import SymbolicZero
 
+from bagua_jax._internal.precision import wide_dtype
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.compressors._sending import as_sent
+from bagua_jax.compressors.base import form_of
 
 
 def encoded(
@@ -25,6 +27,23 @@ def encoded(
     if is_packed or not any(jnp.issubdtype(a.dtype, jnp.inexact) for a in leaves):
         refuse_derivatives(compressor, x)
     return payload, state
+
+
+def encoded_with_error(
+    compressor: Compressor,
+    key: jax.Array | None,
+    x: jax.Array,
+    error: jax.Array | None,
+    state: Any = (),
+) -> tuple[Payload, jax.Array | None, Any]:
+    """Compress a vector plus its error; return the payload, new error and new state."""
+    corrected = x.astype(wide_dtype(x.dtype))
+    if error is not None:
+        corrected = corrected + error
+    payload, state = encoded(compressor, key, corrected, state)
+    if error is not None:
+        payload, error = form_of(compressor).with_residual(corrected, payload)
+    return payload, error, state
 
 
 def refuse_derivatives(compressor: Compressor, *arrays: jax.Array) -> None:

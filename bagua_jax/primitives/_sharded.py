@@ -3,7 +3,7 @@
 A *block* is an array [a_1, ..., a_k, R]: one dimension for each axis of the workers
 that shards it (its *owners*), and a vector. Messages over the axes ``far`` are
 compressed. Those over ``near``, inside a node, are exact. A list of blocks shares one
-message per hop, and few encoders (:mod:`._bundles`).
+message per hop (:mod:`._owners`), and few encoders (:mod:`._bundles`).
 """
 
 import functools
@@ -18,12 +18,13 @@ from jax import lax
 from bagua_jax._internal import complex_pairs
 from bagua_jax._internal.replication import axis_size
 from bagua_jax._internal.workarounds import ties
-from bagua_jax._internal.workarounds.fusion import stored
 from bagua_jax._internal.workarounds.tracing import inline
 from bagua_jax.compressors import Compressor
-from bagua_jax.primitives import _bundles, _parts, _two_workers, collectives
+from bagua_jax.compressors.base import form_of
+from bagua_jax.primitives import _bundles, _owners, _two_workers, collectives
 from bagua_jax.primitives._bundles import Bundle
-from bagua_jax.primitives.payloads import narrow, pack, row_of, unpack, wide_dtype
+from bagua_jax.primitives._owners import Parts
+from bagua_jax.primitives.payloads import narrow, wide_dtype
 from bagua_jax.primitives.shards import pad
 
 _Axes = tuple[str, ...]
@@ -183,16 +184,7 @@ def _rounded(table: jax.Array, bundle: Bundle) -> jax.Array:
     def by_codes(table):
         return _compressed_hop(lambda x: x, [table], [bundle], jnp.zeros([]))[0]
 
-    quantizer = bundle.quantizer
-    if quantizer is None:
-        return by_codes(table)
-
-    def at_once(table):  # an accelerator would keep the sums instead of their codes
-        blocks = table.astype(jnp.float32).reshape(len(table), -1, bundle.block)
-        values = jax.vmap(quantizer.round)(blocks).astype(wide_dtype(table))
-        return stored(values, on="cpu", is_private=True).reshape(table.shape)
-
-    return lax.platform_dependent(table, cpu=at_once, default=by_codes)
+    return form_of(bundle.compressor).round_trip(table, by_codes)
 
 
 def _gather_far(
@@ -277,17 +269,19 @@ def _exact_hop(
     return arrays
 
 
-_decode = inline(_parts.decode, static_argnums=(0, 2))
-_add = inline(_parts.total, static_argnums=(0, 2))
+_decode = inline(_owners.decode, static_argnums=(0,))
 
 
-@functools.partial(inline, static_argnums=(0, 2))
-def _add_pairs(
-    compressor: Compressor, payloads: Any, part: jax.ShapeDtypeStruct
-) -> jax.Array:
+@functools.partial(inline, static_argnums=(0,))
+def _add(parts: Parts, payloads: Any) -> jax.Array:
+    return form_of(parts.compressor).total(payloads, parts.like)
+
+
+@functools.partial(inline, static_argnums=(0,))
+def _add_pairs(parts: Parts, payloads: Any) -> jax.Array:
     """Add the two rows of one worker to those of the other: [4, ...] -> [2, length]."""
     pairs = jax.tree.map(lambda x: x.reshape(2, 2, *x.shape[1:]), payloads)
-    return jax.vmap(lambda pair: _parts.total(compressor, pair, part), 1)(pairs)
+    return jax.vmap(functools.partial(_add, parts), 1)(pairs)
 
 
 def _compressed_hop(
@@ -296,21 +290,19 @@ def _compressed_hop(
     bundles: Sequence[Bundle],
     gate: jax.Array,
     salt: Any = 0,
-    read: Callable[[Compressor, Any, jax.ShapeDtypeStruct], jax.Array] = _decode,
+    read: _owners.Read = _decode,
 ) -> list[jax.Array]:
     """Encode each row of some matrices, send all as one message, and read them."""
-    chosen = [(b.compressor, x) for b, x in zip(bundles, tables, strict=True)]
-    payloads = [_encode(codec, table, salt) for codec, table in chosen]
-    message = ties.held(gate, collective(pack(payloads)))
-    arrived = unpack(message, jax.eval_shape(row_of, payloads))
-    return [
-        read(codec, payload, jax.ShapeDtypeStruct(table.shape[1:], wide_dtype(table)))
-        for (codec, table), payload in zip(chosen, arrived, strict=True)
-    ]
+    pairs = zip(bundles, tables, strict=True)
+    vectors = [bundle.parts(table.dtype) for bundle, table in pairs]
+    payloads = [_encode(*pair, salt) for pair in zip(vectors, tables, strict=True)]
+    return _owners.hop(
+        vectors, payloads, lambda x: ties.held(gate, collective(x)), read
+    )
 
 
 @functools.partial(inline, static_argnums=(0,))
-def _encode(compressor: Compressor, table: jax.Array, salt: Any) -> Any:
+def _encode(parts: Parts, table: jax.Array, salt: Any) -> Any:
     """Encode each row, with random rounding that is seeded by the row's own bits.
 
     A backward pass has no key. And equal rows get equal codes, so the backward pass
@@ -318,11 +310,10 @@ def _encode(compressor: Compressor, table: jax.Array, salt: Any) -> Any:
     """
 
     def encode(row):
-        if compressor is not _bundles.EXACT:
-            row = row.astype(wide_dtype(row))
+        row = row.astype(parts.sent_dtype)
         bits = lax.bitcast_convert_type(row.astype(jnp.float32), jnp.uint32)
         seed = jnp.stack([bits.sum(dtype=jnp.uint32), jnp.uint32(salt)])
         key = jax.random.wrap_key_data(seed, impl="threefry2x32")
-        return compressor.compress(jax.random.fold_in(key, 0), row, ())[0]
+        return parts.compressor.compress(jax.random.fold_in(key, 0), row, ())[0]
 
     return jax.vmap(encode)(table)

@@ -23,9 +23,8 @@ from bagua_jax._internal.replication import (
 from bagua_jax._internal.worker_weights import is_one, times_weight
 from bagua_jax.buckets import Layout
 from bagua_jax.compressors import Compressor
-from bagua_jax.compressors._sparse import residual
 from bagua_jax.primitives import collectives
-from bagua_jax.primitives._encoding import encoded
+from bagua_jax.primitives._encoding import encoded, encoded_with_error
 from bagua_jax.primitives._gathered import gathered_mean
 from bagua_jax.primitives.payloads import (
     narrow,
@@ -276,13 +275,12 @@ def _compressed_mean(x, compressor, error, axis_name, key, state, caller, averag
     if x.size == 0:
         return empty_like(x), error, state
     shard = node_shard(x, axis_name, caller, compressor.facts.padding)
-    corrected = shard.value.astype(wide_dtype(x))
+    vector = shard.value.astype(wide_dtype(x))
+    own = None if error is None else shard.take(error)
+    payload, own, state = encoded_with_error(compressor, key, vector, own, state)
     if error is not None:
-        corrected = corrected + shard.take(error)
-    payload, state = encoded(compressor, key, corrected, state)
-    if error is not None:
-        error = shard.put(residual(compressor, corrected, payload), error)
-    mean = average(payload, corrected)
+        error = shard.put(own, error)
+    mean = average(payload, vector)
     return narrow(shard.gather(mean), x.dtype), error, state
 
 

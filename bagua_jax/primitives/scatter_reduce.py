@@ -1,19 +1,15 @@
 """Compressed means in parts: each worker averages one part of the vector for all."""
 
-import contextlib
-from collections.abc import Iterator, Sequence
-from contextvars import ContextVar
+import functools
 from typing import Any, NamedTuple
 
 import jax
-import numpy as np
 from jax import lax
 from jax.typing import ArrayLike
 
-from bagua_jax._internal import link_notes, warning
+from bagua_jax._internal import link_notes
 from bagua_jax._internal.replication import (
     AxisName,
-    axis_names,
     axis_size,
     peer_axis,
     worker_key,
@@ -21,12 +17,13 @@ from bagua_jax._internal.replication import (
 from bagua_jax._internal.workarounds.cut_marks import mark
 from bagua_jax._internal.workarounds.fusion import stored, zeros_after
 from bagua_jax._internal.worker_weights import is_one, of_worker, times_weight
-from bagua_jax.compressors import Compressor, Payload
-from bagua_jax.primitives import _owned, _parts
+from bagua_jax.compressors import Compressor
+from bagua_jax.compressors._form import MAX_UNROLLED
+from bagua_jax.compressors.base import form_of
+from bagua_jax.primitives import _owned, _owners
 from bagua_jax.primitives._encoding import encoded
+from bagua_jax.primitives._owners import Parts, on_nodes
 from bagua_jax.primitives.collectives import (
-    all_gather,
-    all_to_all,
     all_weights,
     permute,
 )
@@ -43,8 +40,6 @@ from bagua_jax.primitives.shards import (
     empty_like,
     node_shard,
     pad,
-    put_part,
-    restore_padding,
     take_part,
     zero_padding,
 )
@@ -160,93 +155,35 @@ def c_lp_s(
 
 def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1.0):
     """Run both phases of :func:`c_lp_s` between peers; return each device's shard."""
-    axis, padding = peer_axis(axis_name), compressor.facts.padding
+    axis = peer_axis(axis_name)
     n, total = axis_size(axis), x.shape[0]
     length = -(-total // n)
-    part = jax.ShapeDtypeStruct((length,), wide_dtype(x))
-    require_stateless(compressor, part, "c_lp_s")
-    if key is not None:
-        to_owners, to_all = jax.random.split(worker_key(key, axis))
-    else:
-        to_owners = to_all = None
+    parts = Parts(compressor, jax.ShapeDtypeStruct((length,), wide_dtype(x)), total)
+    require_stateless(compressor, parts.like, "c_lp_s")
+    to_owners, to_all = _owners.keys_of_hops(key, axis)
 
-    corrected = x.astype(part.dtype)
+    corrected = x.astype(parts.like.dtype)
     if errors.worker is not None:
         corrected = corrected + errors.worker
     if n * length != total:
-        corrected = mark(pad(corrected, n * length, padding))
-    payload = _encode_rows(compressor, corrected.reshape(n, length), to_owners)
+        corrected = mark(pad(corrected, n * length, compressor.facts.padding))
+    rows = corrected.reshape(n, length)
+    payload = _owners.encode(parts, rows, to_owners)
     if errors.worker is not None:
-        unsent = _parts.unsent(compressor, corrected.reshape(n, length), payload)
+        payload, unsent = form_of(compressor).with_residuals(rows, payload)
         errors = errors._replace(worker=stored(unsent, on="cpu").reshape(-1)[:total])
-        payload = stored(payload, on="gpu")
 
-    gathered, owner = _through_owners(
-        payload, compressor, errors.owner, x, axis_name, to_all, weight
+    (means,), (owner,) = _owners.through_owners(
+        [parts],
+        [payload],
+        [errors.owner],
+        exact=jax.ShapeDtypeStruct(x.shape, x.dtype),
+        axis_name=axis_name,
+        key=to_all,
+        weight=weight,
     )
-    decoded = mark(_parts.decode(compressor, gathered, part))
-    decoded = stored(decoded, on="cpu", is_private=True)
-    return decoded.reshape(-1, n * length)[:, :total], errors._replace(owner=owner)
-
-
-def _encode_rows(
-    compressor: Compressor, rows: jax.Array, key: jax.Array | None
-) -> Payload:
-    keys = None if key is None else jax.random.split(key, rows.shape[0])
-    compress = lambda k, v: encoded(compressor, k, v)[0]  # noqa: E731
-    return jax.vmap(compress, in_axes=(None if keys is None else 0, 0))(keys, rows)
-
-
-def _through_owners(
-    payload: Payload,
-    compressor: Compressor,
-    error: jax.Array | None,
-    x: Any,
-    axis_name: AxisName,
-    key: jax.Array | None,
-    weight: ArrayLike,
-) -> tuple[Payload, jax.Array | None]:
-    """Send the payloads [n, ...] of a vector like x to their owners, who average them.
-
-    Returns:
-        The payloads of the means of all parts, and the new error of this owner.
-    """
-    axis, padding = peer_axis(axis_name), compressor.facts.padding
-    n, total = axis_size(axis), x.shape[0]
-    length = -(-total // n)
-    part = jax.ShapeDtypeStruct((length,), wide_dtype(x))
-    index = lax.axis_index(axis)
-    like = jax.eval_shape(row_of, payload)
-
-    message = pack(payload)
-    if len(axis_names(axis_name)) == 1:
-        nbytes = message[0].size * message.dtype.itemsize
-        _warn_if_flat(n, total, x.dtype.itemsize, nbytes, compressor.facts.name)
-    arrived = unpack(all_to_all(message, axis), like)
-    mean = _parts.mean(compressor, arrived, part, all_weights(weight, axis))
-    is_part = error is not None and error.shape == (length,) != (total,)
-    if error is not None:
-        mean += error if is_part else take_part(error, index, length, n, padding)
-    mean = mark(zero_padding(mean, index, n, total, padding))
-    if error is None:  # otherwise its two stored forms would round differently
-        mean = stored(mean, on="cpu", is_private=n > 1)
-    payload = _encode_rows(compressor, mean[None], key)
-    if error is not None:
-        unsent = _parts.unsent(compressor, mean, payload)
-        if is_part:
-            error = restore_padding(unsent, index, n, total, padding)
-        else:
-            error = put_part(unsent, index, total, n)
-        payload = stored(payload, on="gpu")
-    return _gather_parts(payload, like, axis_name), error
-
-
-def _gather_parts(payload: Payload, like: Payload, axis_name: AxisName) -> Payload:
-    """Gather the payload [1, ...] of every part; ``like`` has the shapes of a row."""
-    gathered = pack(payload)
-    for axis in axis_names(axis_name):  # payloads stay compressed inside the node
-        gathered = all_gather(gathered, axis, tiled=True)
-    return unpack(gathered, like)
+    means = stored(mark(means), on="cpu", is_private=True)
+    return means.reshape(-1, n * length)[:, :total], errors._replace(owner=owner)
 
 
 # --- means by a ring ------------------------------------------------------------------
@@ -356,61 +293,21 @@ def ring_mean(
         else zeros_after((n, length), value.dtype, value, on="cpu")
     )
     carry = add_own(0, None, unsent)
-    if n <= _parts.MAX_UNROLLED:
+    if n <= MAX_UNROLLED:
         for hop in range(1, n):
             carry = run_hop(hop, carry)
     else:
         carry = lax.fori_loop(1, n, run_hop, carry)
     payload, unsent = carry
-    gathered = _gather_parts(as_row(payload), payload, axis_name)
-    decoded = stored(mark(jax.vmap(decode)(gathered)), on="cpu")
+    gather = functools.partial(_owners.from_owners, axis_name=axis_name)
+    (decoded,) = _owners.hop(
+        [Parts(compressor, part)],
+        [as_row(payload)],
+        gather,
+        lambda _, payloads: jax.vmap(decode)(payloads),
+    )
+    decoded = stored(mark(decoded), on="cpu")
     mean = decoded.reshape(-1, n * length)[:, :total].reshape(-1)[: x.shape[0]]
     if unsent is not None:
         error = shard.put(unsent.reshape(-1)[:total], error)
     return narrow(mean, x.dtype), error
-
-
-# --- a flat axis over several nodes ---------------------------------------------------
-
-_NODES: ContextVar[tuple[int, ...]] = ContextVar("nodes", default=())
-_MIN_SIZE_TO_WARN = 2**16  # elements
-
-
-@contextlib.contextmanager
-def on_nodes(nodes: Sequence[int] | np.ndarray) -> Iterator[None]:
-    """Declare on which node each worker runs, for the programs traced inside.
-
-    Args:
-        nodes: the node of each worker of a flat axis.
-    """
-    token = _NODES.set(tuple(int(node) for node in nodes))
-    try:
-        yield
-    finally:
-        _NODES.reset(token)
-
-
-def _warn_if_flat(n: int, elements: int, itemsize: int, nbytes: int, name: str) -> None:
-    """Warn if compression saves no bytes between nodes; ``nbytes`` is a part's size.
-
-    An all-to-all sends one part to each device of other nodes. A ring enters and leaves
-    each node once, and its devices share that traffic.
-    """
-    nodes = len(set(_NODES.get()))
-    if elements < _MIN_SIZE_TO_WARN or nodes < 2 or len(_NODES.get()) != n or n % nodes:
-        return
-    local = n // nodes
-    flat = ((n - local) + (n - 1) / local) * nbytes / elements
-    ring = 2 * (n - 1) / n * itemsize / local
-    hierarchical = 2 * (nodes - 1) * nbytes / elements
-    if flat >= ring:
-        _once.warn(
-            f"c_lp_s: the axis spans {nodes} nodes of {local} devices. On this axis a "
-            f"flat exchange of {name} sends {flat:.2f} bytes per element through each "
-            f"device's network card, no less than a ring all-reduce, {ring:.2f}. An "
-            f"exchange only between nodes would send {hierarchical:.2f}: use "
-            f"Workers.devices(({nodes}, {local})) and axis_name=('node', 'local')."
-        )
-
-
-_once = warning.Once()

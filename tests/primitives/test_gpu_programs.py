@@ -24,8 +24,9 @@ from bagua_jax import (
     worker_local,
 )
 from bagua_jax import compressors as C
+from bagua_jax.compressors import _form, _sums
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import _gathered, _sparse_sums, shards
+from bagua_jax.primitives import _gathered, shards
 from bagua_jax.wire._links import count_links
 
 AXIS = "workers"
@@ -64,8 +65,8 @@ def run(platform, workers, name, grads, **options):
     program = workers.spmd(steps, workers.spec)
     with pytest.MonkeyPatch.context() as patch:  # treat five small leaves as a model
         patch.setattr(_batches, "_MAX_SHARE", 0.5)
-        patch.setattr(_sparse_sums, "_MIN_GATHERED_BYTES", 1)
-        patch.setattr(_gathered, "_MAX_DECODED", 10_000)
+        patch.setattr(_gathered, "_MIN_GATHERED_BYTES", 1)
+        patch.setattr(_form, "_MAX_DECODED", 10_000)
         return jax.device_get(compile_for(platform, program, grads)(grads))
 
 
@@ -274,7 +275,7 @@ def test_sums_of_entries_are_precise_at_each_place_in_any_order(n):
     values = np.float32(rng.standard_normal(places.shape) * scales[places])
     values[:, 0] = np.nextafter(np.float32(2), np.float32(0))  # fills the integers
     values[0, 1:4] = np.nan, np.inf, -np.inf
-    add = jax.jit(_sparse_sums.sum_entries, static_argnums=2)
+    add = jax.jit(_sums.sum_entries, static_argnums=2)
     total = add(places, values, size)
     np.testing.assert_array_equal(total, add(places[::-1], values[::-1], size))
     exact, mass = (

@@ -381,7 +381,7 @@ def test_a_long_ring_runs_as_a_loop_with_the_same_results(place, shape, monkeypa
         return compiled(x, key), compiled
 
     (mean, error), unrolled = run()
-    monkeypatch.setattr(primitives._parts, "MAX_UNROLLED", 2)
+    monkeypatch.setattr(primitives.scatter_reduce, "MAX_UNROLLED", 2)
     (looped, same), loop = run()
     np.testing.assert_allclose(looped, mean, rtol=0, atol=1e-6)
     np.testing.assert_allclose(same, error, rtol=0, atol=1e-5)

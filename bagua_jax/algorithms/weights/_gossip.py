@@ -102,6 +102,7 @@ def exchange(
     padding: str = "edge",
     keys: jax.Array | None = None,
     batched: bool = False,
+    extras: Sequence[tuple[Any, ...]] | None = None,
 ) -> tuple[Any, ...]:
     """Apply a function that communicates to each bucket of some trees.
 
@@ -121,20 +122,29 @@ def exchange(
         keys: as for ``Layout.map``.
         batched: whether accelerators may call ``fn`` once, under ``vmap``, for buckets
             of equal shape. Large models then compile faster; ``fn`` must be pure.
+        extras: further arguments of ``fn`` for each bucket, as for ``Layout.collect``.
 
     Returns:
         A tree for each result, worker-local.
     """
 
-    def on_shard(x, *memories, **key):
+    def on_shard(x, *args, **key):
+        own, more = args[: len(memories)], args[len(memories) :]
         shard = primitives.node_shard(x, axis_name, caller, padding)
-        new, *results = fn(shard.value, *map(shard.take, memories), **key)
+        new, *results = fn(shard.value, *map(shard.take, own), *more, **key)
         # The last results get the forms of the last memories, and others are whole.
-        forms = [*[x] * len(results), *memories][len(memories) :]
+        forms = [*[x] * len(results), *own][len(own) :]
         return shard.gather(new), *map(shard.put, results, forms)
 
     results = _owned.map_buckets(
-        plan, on_shard, x, *memories, padding=padding, keys=keys, batched=batched
+        plan,
+        on_shard,
+        x,
+        *memories,
+        padding=padding,
+        keys=keys,
+        batched=batched,
+        extras=extras,
     )
     return primitives.worker_local(results, axis_name)
 

@@ -1,13 +1,18 @@
-"""Add the sparse messages of many workers in a few kernels, on accelerators.
+"""Add up the messages of many workers: in a loop, or on accelerators at once.
 
 A GPU adds the terms of one scatter in any order, so with floats replicas would drift
 apart. A loop over the senders keeps one order, but runs three kernels for each of them.
 Integers need neither: their sums are the same in every order.
 """
 
+from collections.abc import Callable
+from typing import Any
+
 import jax
 import jax.numpy as jnp
+from jax import lax
 
+from bagua_jax._internal.workarounds.fusion import zeros_after
 from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors.numerics import magnitude_bits, power_of_two
 
@@ -15,23 +20,44 @@ from bagua_jax.compressors.numerics import magnitude_bits, power_of_two
 # the vector has so many elements for each that its launches are no more than those.
 _MAX_LOOPED_SENDERS = 32
 _MIN_LOOPED_SIZE = 2**19
-# Bytes that are gathered at a time, for each element: what an exact mean sends.
-_GATHERED_BYTES = 8
-_MIN_GATHERED_BYTES = 2**25  # fewer bytes are not worth another message
 
 
-def prefers_loop(senders: int, size: int, dtype: jnp.dtype) -> bool:
-    """Return whether accelerators should add messages one after the other."""
-    is_large = senders <= _MAX_LOOPED_SENDERS and size >= senders * _MIN_LOOPED_SIZE
-    return is_large or senders <= 2 or dtype != jnp.float32
+def in_turn(add: Callable[[Any, Any], Any], senders: int, like: Any, after: Any) -> Any:
+    """Run ``total = add(sender, total)`` for each sender, so all workers round alike.
 
-
-def count_pieces(gathered_bytes: int, size: int) -> int:
-    """Count the pieces in which to gather messages about ``size`` elements.
-
-    Memory then does not grow with the workers.
+    Args:
+        add: its sender is [] int32.
+        senders: n.
+        like: a tree with the shapes and dtypes of the total, which starts from zeros.
+        after: an array of the messages; the zeros are not created before it.
     """
-    return -(-gathered_bytes // max(_GATHERED_BYTES * size, _MIN_GATHERED_BYTES))
+    zeros = jax.tree.map(lambda x: zeros_after(x.shape, x.dtype, after, on="cpu"), like)
+    return lax.fori_loop(0, senders, add, zeros)
+
+
+def of_sender(rows: Any, sender: jax.Array) -> Any:
+    """Return one row of each array in a tree, inside of :func:`in_turn`."""
+    options = {"keepdims": False, "allow_negative_indices": False}
+    return jax.tree.map(lambda x: lax.dynamic_index_in_dim(x, sender, **options), rows)
+
+
+def in_turn_or_at_once(
+    senders: int,
+    like: Any,
+    in_turn: Callable[[], jax.Array],
+    at_once: Callable[[], jax.Array],
+) -> jax.Array:
+    """Choose how to add vectors like ``like``. CPUs always loop over the senders."""
+    if prefers_loop(senders, like):
+        return in_turn()
+    return lax.platform_dependent(cpu=in_turn, default=at_once)
+
+
+def prefers_loop(senders: int, like: Any) -> bool:
+    """Return whether accelerators should add vectors one after the other."""
+    is_large = like.size >= senders * _MIN_LOOPED_SIZE
+    is_few = senders <= (_MAX_LOOPED_SENDERS if is_large else 2)
+    return is_few or like.dtype != jnp.float32
 
 
 @traced_once
@@ -61,22 +87,18 @@ def sum_entries(places: jax.Array, values: jax.Array, size: int) -> jax.Array:
     def last_bit(largest):  # the exponent of the unit in which a place counts
         return jnp.maximum((largest >> 23) - 126 - bits, -126)
 
-    largest = late_zeros(size, magnitudes).at[places].max(magnitudes, **options)
+    largest = _zeros(size, magnitudes).at[places].max(magnitudes, **options)
     beside = largest.at[places].get(mode="clip", wrap_negative_indices=False)
     terms = jnp.rint(values * power_of_two(-last_bit(beside))).astype(jnp.int32)
-    total = late_zeros(size, largest).at[places].add(terms, **options)
+    total = _zeros(size, largest).at[places].add(terms, **options)
     total = total.astype(jnp.float32) * power_of_two(last_bit(largest))
     return jnp.where(largest < infinity, total, jnp.nan)
 
 
 def count_entries(places: jax.Array, size: int) -> jax.Array:
     """Count the senders of each place; [size] int32, for ``places`` [n, k]."""
-    return late_zeros(size, places).at[places].add(1, wrap_negative_indices=False)
+    return _zeros(size, places).at[places].add(1, wrap_negative_indices=False)
 
 
-def late_zeros(size: int, after: jax.Array) -> jax.Array:
-    """Make zeros from an array of integers that are not negative.
-
-    XLA would write constant zeros for all buckets first, and keep them in memory.
-    """
-    return jnp.full(size, jnp.minimum(after[(0,) * after.ndim], 0), jnp.int32)
+def _zeros(size: int, after: jax.Array) -> jax.Array:
+    return zeros_after((size,), jnp.int32, after, on="gpu")

@@ -10,6 +10,7 @@ from bagua_jax import compressors, primitives, testing, topologies, traffic
 from bagua_jax._internal import replication
 from bagua_jax.algorithms import choco_sgd, ef21
 from bagua_jax.testing import algorithms as checks
+from bagua_jax.testing import compressors as checks_of_codecs
 
 pytestmark = pytest.mark.quick
 
@@ -333,6 +334,37 @@ def decoded(change):
 def test_check_compressor_names_the_check_that_a_faulty_compressor_fails(name, faulty):
     with pytest.raises(AssertionError, match=rf"{name}: .*\n    Cure: \S"):
         testing.check_compressor(faulty)
+
+
+@pytest.mark.release_except("flipped")
+@pytest.mark.parametrize(
+    "slip",
+    [jnp.negative, jnp.zeros_like, jnp.flip, lambda x: 3 * x],
+    ids=["flipped", "zeros", "reversed", "too large"],
+)
+def test_a_decoder_that_is_no_better_than_zero_fails_unless_that_is_stated(slip):
+    exact = compressors.identity()
+    faulty = but(exact, unbiased=False, omega=None, decompress=lambda x, _: slip(x))
+    draws = checks_of_codecs._draw_errors(faulty)
+    with pytest.raises(AssertionError, match="normal, d = 7.*sending nothing has 1"):
+        checks_of_codecs.is_nearer_than_zero(faulty, draws)
+    checks_of_codecs.is_nearer_than_zero(but(faulty, delta=lambda d: -3), draws)
+
+
+def _by_the_largest_block(blocks, noise):
+    scales = jnp.full((len(blocks), 1), jnp.abs(blocks).max())
+    return jnp.uint8(blocks > 0), scales
+
+
+@pytest.mark.release
+def test_a_false_form_is_detected():
+    blocks = compressors.Blocks(8, 2, _by_the_largest_block, lambda c, s: c * s)
+    facts = TOP.facts._replace(payload_bytes=blocks.payload_bytes)
+    with pytest.raises(AssertionError, match="depend on other arrays"):
+        checks_of_codecs.form_is_true(blocks.compressor(facts))
+    twice = compressors.Entries(lambda sent, _: (0 * sent.indices, sent.values))
+    with pytest.raises(AssertionError, match="a place twice"):
+        checks_of_codecs.form_is_true(twice.compressor(TOP.compress, facts))
 
 
 @pytest.mark.release

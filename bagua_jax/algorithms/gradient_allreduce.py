@@ -22,6 +22,7 @@ def gradient_allreduce(
     update. For half precision, like PyTorch's ``fp16_compress_hook`` and Horovod's
     ``Compression.fp16``, put this transform between two casts (see the example):
     messages have half the size, and their sums are rounded to float16.
+    Small values are kept as by ``pmean``; a step whose sum overflows sends twice.
     ``compressed_mean`` sends as many bytes and adds in float32. On CPU, XLA adds
     float16 slowly, so these casts help only on slow networks. It also sends bfloat16 as
     float32, so a cast to bfloat16 saves no bytes. On CPU, ``compressed_mean`` with

@@ -74,6 +74,8 @@ class Blocks(Form):
         ([2.0, -2.0, 0.5, 0.5], 9)
     """
 
+    name = "blocks"
+
     size: int
     levels: int
     to_codes: Callable[[jax.Array, Any], tuple[jax.Array, jax.Array]]

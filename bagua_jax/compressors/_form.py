@@ -9,7 +9,7 @@ import abc
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -53,6 +53,8 @@ class Form(abc.ABC):
     ``payloads`` are stacked, [n, ...]. ``like`` has the shape [d] and the dtype of one
     decoded vector, float32 or wider. ``weights`` are [n], or the number 1.
     """
+
+    name: ClassVar[str] = "none"
 
     @abc.abstractmethod
     def decompress(self, payload: Any, like: Any) -> jax.Array:

@@ -41,6 +41,8 @@ class Entries(Form):
         [3.0, 0.0]
     """
 
+    name = "entries"
+
     read: ReadEntries
 
     def compressor(

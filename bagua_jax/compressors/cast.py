@@ -27,6 +27,8 @@ MAX_READ_DIRECTLY = 2
 class _Cast(Form):
     """The form whose payload has the bits of a narrow float, in any shape."""
 
+    name = "cast"
+
     dtype: np.dtype
 
     def compress(self, key: Any, x: jax.Array, state: Any) -> tuple[jax.Array, Any]:

@@ -10,6 +10,7 @@ import numpy as np
 from jax import lax
 from jax.typing import ArrayLike
 
+from bagua_jax import branches
 from bagua_jax._internal import link_notes
 from bagua_jax._internal.jaxprs.weighting import imposed_weights
 from bagua_jax._internal.replication import (
@@ -19,10 +20,12 @@ from bagua_jax._internal.replication import (
     inside_shard_map,
     is_invariant,
     is_simulated,
+    varying_axes,
     worker_local,
 )
 from bagua_jax._internal.workarounds import rounding
 from bagua_jax._internal.worker_weights import is_one, times_weight
+from bagua_jax.compressors.numerics import all_finite, is_finite
 from bagua_jax.primitives import _two_workers
 
 __all__ = [
@@ -44,9 +47,58 @@ def mean(x: jax.Array, axis: str, weight: ArrayLike = 1.0) -> jax.Array:
     if is_simulated(axis) and x.dtype in (jnp.float32, jnp.float64):
         return _sum_on_device(x, axis, weight) / axis_size(axis)
     x = times_weight(x, weight)
-    if x.dtype == jnp.float16:  # divide first, because the sum may overflow
-        return lax.psum(x / axis_size(axis), axis)
+    if has_small_range(x):
+        return quotients_of_sums([x], axis, axis_size(axis))[0]
     return _summing(lambda x: lax.pmean(x, axis), x)
+
+
+def has_small_range(x: jax.Array) -> bool:
+    """Return whether ordinary values overflow in a sum, or vanish if divided before."""
+    return jnp.issubdtype(x.dtype, jnp.floating) and jnp.finfo(x.dtype).nexp < 8
+
+
+def quotients_of_sums(
+    arrays: Sequence[jax.Array], axis: str, divisor: int
+) -> list[jax.Array]:
+    """Return ``psum(x) / divisor`` for arrays of a small range, without overflow.
+
+    As in ``pmean``, the sum comes first, so that small values are kept. Only if a sum
+    is not finite are the arrays sent again, divided first, to replace those elements.
+    """
+
+    def mended(terms, quotients):
+        again = lax.psum([x / divisor for x in terms], axis)
+        pairs = zip(quotients, again, strict=True)
+        return [jnp.where(is_finite(first), first, second) for first, second in pairs]
+
+    results = [lax.psum(x, axis) / divisor for x in arrays]
+    types = list(map(varying_axes, results))
+    for axes in dict.fromkeys(
+        types
+    ):  # a predicate varies like the arrays that it reads
+        group = [k for k, each in enumerate(types) if each == axes]
+        quotients = [results[k] for k in group]
+        is_bad = ~functools.reduce(jnp.logical_and, map(all_finite, quotients))
+        mend = functools.partial(mended, [arrays[k] for k in group])
+        quotients = branches.update_if(is_bad, mend, quotients, shares=(1, 0))
+        for k, x in zip(group, quotients, strict=True):
+            results[k] = x
+    return results
+
+
+def scatter_mean(
+    rows: jax.Array, axis: str, groups: Sequence[Sequence[int]] | None = None
+) -> jax.Array:
+    """Return the mean of row k on worker k of the axis, or of each of its groups."""
+    if not has_small_range(rows):
+        return scatter_sum(rows / len(rows), axis, axis_index_groups=groups)
+    # As many bytes travel as in a reduce-scatter, and the sum is in float32.
+    if groups is None:
+        arrived = all_to_all(rows, axis)
+    else:
+        arrived = lax.all_to_all(rows, axis, 0, 0, axis_index_groups=groups, tiled=True)
+    total = functools.reduce(jnp.add, arrived.astype(jnp.float32))
+    return (total / len(rows)).astype(rows.dtype)
 
 
 def scatter_sum(x: jax.Array, axis: AxisName, **options: Any) -> jax.Array:

@@ -60,7 +60,8 @@ def c_fp_s(x: jax.Array, *, axis_name: AxisName) -> jax.Array:
     Communication:
         One all-reduce: 2(n-1)/n N elements sent per worker. In a hierarchy a
         reduce-scatter and an all-gather inside the node, and an all-reduce of the
-        shard between nodes.
+        shard between nodes. If a sum overflows float16, the all-reduce is repeated with
+        terms that were divided first.
 
     Raises:
         NameError: if the axis is not mapped here.
@@ -108,8 +109,23 @@ def exact_mean(
     tree = _weighted_terms(tree, weight)
     mean = functools.partial(c_fp_s, axis_name=axis_name)
     if not inner_axes and not uses_gloo():
-        return jax.tree.map(mean, tree)
+        return _mean_of_leaves(tree, axis)
     return layout.unpack([mean(vector) for vector in layout.pack(tree)])
+
+
+def _mean_of_leaves(tree: Any, axis: str) -> Any:
+    """Average each leaf; those of float16 share one test for an overflow."""
+    leaves, structure = jax.tree.flatten(tree)
+    small = {
+        k: x for k, x in enumerate(leaves) if x.size and collectives.has_small_range(x)
+    }
+    n = axis_size(axis, "c_fp_s") if small else 1
+    together = collectives.quotients_of_sums([*small.values()], axis, n)
+    means = dict(zip(small, together, strict=True))
+    return structure.unflatten(
+        means[k] if k in means else c_fp_s(x, axis_name=axis)
+        for k, x in enumerate(leaves)
+    )
 
 
 def _weighted_terms(tree: Any, weight: ArrayLike) -> Any:
@@ -149,16 +165,17 @@ def group_mean(x: jax.Array, size: int, *, axis_name: AxisName) -> jax.Array:
 
 
 def _group_mean(x: jax.Array, size: int, n: int, axis: str) -> jax.Array:
-    part = x / size
     if not inside_shard_map(axis):  # vmap has no groups: sum one row for each group
         group = lax.axis_index(axis) // size
-        rows = jnp.zeros((n // size, *x.shape), x.dtype).at[group].set(part)
-        return lax.psum(rows, axis)[group]
+        own_row = jnp.zeros((n // size, *x.shape), x.dtype).at[group]
+        if collectives.has_small_range(x):
+            return collectives.quotients_of_sums([own_row.set(x)], axis, size)[0][group]
+        return lax.psum(own_row.set(x / size), axis)[group]
     # Use a reduce-scatter and an all-gather, because shard_map with type checks does
     # not support an all-reduce within groups.
     groups = np.arange(n).reshape(-1, size).tolist()
-    part = pad(part, -(-part.size // size) * size, "zero")
-    part = collectives.scatter_sum(part, axis, axis_index_groups=groups, tiled=True)
+    rows = pad(x, -(-x.size // size) * size, "zero").reshape(size, -1)
+    part = collectives.scatter_mean(rows, axis, groups)
     return lax.all_gather(part, axis, axis_index_groups=groups, tiled=True)[: x.size]
 
 

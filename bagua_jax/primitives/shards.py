@@ -17,7 +17,7 @@ from bagua_jax._internal.replication import (
 )
 from bagua_jax._internal.workarounds.fusion import zeros_after
 from bagua_jax.compressors._sparse import require_indexable
-from bagua_jax.primitives.collectives import all_gather, scatter_sum
+from bagua_jax.primitives.collectives import all_gather, scatter_mean
 
 __all__ = ["NodeShard", "node_shard", "part_length", "shard_length"]
 
@@ -61,8 +61,8 @@ def node_shard(
         between whole vectors and shards.
 
     Communication:
-        With a pair of axes: one reduce-scatter inside the node in x's dtype; ``gather``
-        is one all-gather inside the node.
+        With a pair of axes: one reduce-scatter inside the node in x's dtype, or for
+        float16 an all-to-all of as many bytes; ``gather`` is one all-gather there.
     """
     peer_axis(axis_name)
     axis_size(axis_name, caller)
@@ -84,7 +84,7 @@ def node_shard(
     index = lax.axis_index(local)
     # Shards are rows. With flat vectors, XLA would interleave the buckets of a batch.
     rows = pad(x, size * length, padding).reshape(size, length)
-    mean = scatter_sum(rows / size, local)
+    mean = scatter_mean(rows, local)
 
     def is_shard(old):
         return jnp.shape(old) == (length,) != (total,)

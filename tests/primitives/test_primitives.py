@@ -1028,7 +1028,7 @@ def test_a_flat_exchange_over_nodes_warns_once(nodes, warns, monkeypatch):
                 traced.trace(jax.ShapeDtypeStruct((64, 64 * 1024), jnp.float32))
         return [str(w.message) for w in caught]
 
-    monkeypatch.setattr(primitives.scatter_reduce, "_once", warning.Once())
+    monkeypatch.setattr(primitives._owners, "_once", warning.Once())
     messages = trace()
     assert len(messages) == warns and trace() == []
     if warns:

@@ -5,6 +5,8 @@ Importing a patch changes nothing. :mod:`..workarounds` has what needs no patch,
 
 For the rest of the process:
 
+- ``cpu_backend`` adds a CPU backend if ``JAX_PLATFORMS`` leaves it out. It can go when
+  JAX's callbacks need none, and we can compile for CPU devices without one.
 - ``flax_keys`` registers typed random keys with flax's msgpack, because states hold
   them. It can go when flax stores such keys.
 - ``gloo_address`` binds an address to JAX's maker of collectives for CPUs, because a

@@ -110,12 +110,14 @@ def _join_and_count_nodes(command: CalibrateCommand) -> int:
     Nodes are hosts; on a single host each process counts as a node.
     """
     from bagua_jax.experiments._step import devices
+    from bagua_jax.processes import _listening
 
     place = devices.find_process()
     if place is not None:
         workers = command.workers or place.count
         devices.join_processes(workers, {"quick": command.quick})
         return place.hosts if place.hosts > 1 else place.count
+    _listening.choose_alone()
     if command.workers:
         devices.request_host_devices(command.workers)
     return 1

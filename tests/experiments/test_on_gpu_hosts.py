@@ -37,7 +37,8 @@ def task(kind: str):
 
     def data(seed, workers):
         x = np.linspace(0, 1, 512, dtype="f4").reshape(64, 8)
-        x = drawn(seed) if kind in ("constant", "all") else x
+        x = drawn(seed) if kind in ("data", "constant", "all") else x
+        x = np.asarray(kernel.bind(x)) if kind == "all" else x
         return Data((x,), labels=np.zeros(64, int), test=(x,))
 
     def loss(w, batch):
@@ -94,6 +95,16 @@ def test_a_sweep_in_processes_judges_its_runs_on_their_devices(command, tmp_path
     assert not (tmp_path / "runs/own/replaced").exists()
     if kind == "branch":  # a CPU would not see this change
         assert "the run starts again" in command(line, SCALE_ON_CHIPS="3")
+
+
+@pytest.mark.release
+def test_a_login_node_makes_the_data_of_its_jobs(command, tmp_path):
+    write_config(tmp_path, "data", "gradient_allreduce")
+    line = "sweep own.yaml --grid seed=0"
+    command(line)
+    assert "seed 0: finished\n" in command(f"{line} --check --launcher slurm")
+    write_config(tmp_path, "all", "gradient_allreduce")  # its data need the GPU
+    command(line)
 
 
 @pytest.mark.release

@@ -35,12 +35,14 @@ needs no code: ``task: flowers.csv``. A problem of ``theory.from_loss`` or
 ``theory.quadratic`` is a task, too.
 """
 
+import contextlib
 import functools
 from collections.abc import Callable
 from typing import Any
 
 import jax
 
+from bagua_jax._internal.patches import cpu_backend
 from bagua_jax._internal.system import redaction
 from bagua_jax.experiments._config import names, paths
 from bagua_jax.experiments._config.strict_yaml import Call, read_call_text
@@ -227,13 +229,25 @@ def data_of(task: Task, seed: int, workers: int) -> Data:
     """
     try:
         with _files_read.making_data(task, seed, workers):
-            data = task.data(seed, workers)
+            data = _made_on_the_cpu(task, seed, workers)
     except Exception as error:
         raise RunError(
             f"the task's data failed: {describe_exception(error)}."
         ) from error
     _checks.check_data(task, data)
     return data
+
+
+def _made_on_the_cpu(task: Task, seed: int, workers: int) -> Data:
+    """Make data that are the same with and without a GPU, as on a login node."""
+    if jax.default_backend() != "cpu":
+        # These are JAX's errors for a kernel that only accelerators have.
+        with (
+            contextlib.suppress(RuntimeError, ValueError),
+            jax.default_device(cpu_backend.first_device()),
+        ):
+            return task.data(seed, workers)
+    return task.data(seed, workers)
 
 
 def try_out(task: Task, shards: Shards, test: Any) -> list[str]:

@@ -85,12 +85,12 @@ def local_training(
             algorithm with a delay, such as ``streaming_diloco``, hides the link. The
             numbers are the same. Every process must then make this call.
             For simulated workers it changes nothing.
-        not_finite: what happens if a step makes a worker's parameters infinite or NaN.
-            With ``"report"``, all workers stop before they are sent; in the background,
-            when the result of that exchange is needed. A step that guards itself, as
-            with ``optax.apply_if_finite``, goes on. With ``"undo"``, the worker keeps
-            the old values of these elements, in its moments too. That costs a pass over
-            the state in every step.
+        not_finite: what happens if a step makes a worker's parameters infinite or NaN,
+            also personal ones. With ``"report"``, all workers stop before they are
+            sent; in the background, when the result of that exchange is needed. A step
+            that guards itself, as with ``optax.apply_if_finite``, goes on. With
+            ``"undo"``, the worker keeps the old values of these elements, in its
+            moments too. That costs a pass over the state in every step.
 
     Returns:
         The step. ``step(state, *inputs)`` accepts an ordinary state at first, and

@@ -3,7 +3,7 @@
 import collections
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -40,13 +40,29 @@ class Group(NamedTuple):
     moments: int  # their number
 
 
-def groups(stacked: Sequence[bool], params: Sequence[int], ties: Ties) -> list[Group]:
-    """Return the group of each parameter, without leaves that all workers share."""
+def _weights(layout: Layout) -> Iterator[tuple[int, Ties, int]]:
+    """Yield each weight that workers train, its ties, and its place in them."""
+    for place, k in enumerate(layout.params.indices):
+        yield k, layout.ties, place
+    if layout.ties.personal:
+        personal, ties = layout.ties.personal
+        for place, k in enumerate(personal):
+            if layout.stacked[k] and k in ties.changed:
+                yield k, ties, place
+
+
+def masters(layout: Layout) -> list[int]:
+    """Return the most exact array of each parameter, and of each personal weight."""
+    return [ties.masters[place] for _, ties, place in _weights(layout)]
+
+
+def groups(layout: Layout) -> list[Group]:
+    """Return the group of each such weight, without leaves that all workers share."""
     found = []
-    for p, moments, followers in zip(params, ties.moments, ties.followers, strict=True):
-        moments = [k for k in moments if stacked[k]]
-        followers = [k for k in followers if stacked[k]]
-        found.append(Group([p, *moments, *followers], len(moments)))
+    for weight, ties, place in _weights(layout):
+        moments = [k for k in ties.moments[place] if layout.stacked[k]]
+        followers = [k for k in ties.followers[place] if layout.stacked[k]]
+        found.append(Group([weight, *moments, *followers], len(moments)))
     return found
 
 
@@ -198,16 +214,14 @@ def _is_in(arrays: Sequence[jax.Array]) -> jax.Array:
 
 
 def of_workers(layout: Layout, each: Sequence[jax.Array]) -> jax.Array:
-    """Return [n] bool: whether any parameter of each worker is not finite.
+    """Return [n] bool: whether any trained weight of each worker is not finite.
 
     Nothing is sent between workers.
     """
-    masters = [
-        placing.put(each[k], layout.shardings.each[k]) for k in layout.ties.masters
-    ]
+    arrays = [placing.put(each[k], layout.shardings.each[k]) for k in masters(layout)]
     mesh = layout.workers.mesh
     with placing.context(mesh):
-        return _checker(placing.named(mesh, P(layout.workers.axes[0])))(masters)
+        return _checker(placing.named(mesh, P(layout.workers.axes[0])))(arrays)
 
 
 @functools.cache

@@ -149,7 +149,7 @@ class Program:
     def _on_one_worker(self, index: jax.Array, *args: Any) -> list:
         """Run the step; return whether it has failed, and its outputs."""
         layout, old = self._layout, args[: len(self._layout.stacked)]
-        groups = not_finite.groups(layout.stacked, layout.params.indices, layout.ties)
+        groups = not_finite.groups(layout)
         tape = not_finite.tape_for(old, groups) if self._undoes else NO_TAPE
         worker = Worker(self._flow, index, tape=tape)
         outputs = list(
@@ -159,7 +159,7 @@ class Program:
         if self._undoes:
             new, failed = not_finite.undo(old, new, layout.stacked, groups, tape)
         else:
-            failed = not_finite.in_sample([new[k] for k in layout.ties.masters])
+            failed = not_finite.in_sample([new[k] for k in not_finite.masters(layout)])
         return [failed, *new, *outputs[len(old) :]]
 
     def _on_each_worker(self, args: list) -> list:

@@ -219,6 +219,13 @@ class Variant:
         tied = tied._replace(
             averaged=tied.averaged | averaged,
             totals=self._totals(names, lambda: find_totals(asked)),
+            personal=ties.of_personal(
+                traced.jaxpr,
+                ordinary.types,
+                params.indices,
+                self.personal,
+                earlier_ties,
+            ),
         )
         differing = _indices(layout.stacked) if layout else self.differing
         known = {*itertools.chain(params.indices, differing, *tied.copies)}

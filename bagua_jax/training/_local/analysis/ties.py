@@ -8,7 +8,7 @@ Copies are proved, not guessed: their values are equal sums of unknown terms.
 """
 
 import collections
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from bagua_jax._internal.complex_pairs import is_complex
@@ -28,6 +28,7 @@ class Ties(NamedTuple):
         changed: all arrays of the state that the step may change.
         averaged: the parameters that get no outer step; see :mod:`.averages`.
         totals: the arrays that count the rows of all workers, such as tokens.
+        personal: the weights that each worker trains alone, and their own ties.
     """
 
     copies: list[list[int]]
@@ -37,6 +38,7 @@ class Ties(NamedTuple):
     changed: frozenset[int] = frozenset()
     averaged: frozenset[int] = frozenset()
     totals: frozenset[int] = frozenset()
+    personal: "tuple[list[int], Ties] | None" = None
 
 
 def of_both(a: Ties, b: Ties, params: Sequence[int]) -> Ties:
@@ -117,6 +119,31 @@ def find(
         if len(exact) == 1:
             without_master.append(p)
     return ties, taking_back.in_step(step, params, without_master)
+
+
+def of_personal(
+    jaxpr: Any,
+    types: Sequence[Any],
+    params: Sequence[int],
+    personal: Collection[int],
+    earlier: Ties | None,
+) -> tuple[list[int], Ties] | None:
+    """Return :attr:`Ties.personal`; ``earlier`` are the ties that other inputs show."""
+    own = [k for k in sorted(personal) if trees.is_float(types[k])]
+    if not own:
+        return None
+    # With the parameters in the list, none of them is taken for a moment.
+    of_all, _ = find(jaxpr, types, [*own, *params])
+    found = Ties(
+        of_all.copies[: len(own)],
+        of_all.masters[: len(own)],
+        of_all.moments[: len(own)],
+        of_all.followers[: len(own)],
+        of_all.changed,
+    )
+    if earlier and earlier.personal:
+        found = of_both(earlier.personal[1], found, own)
+    return own, found
 
 
 def _is_copy(difference: Sum, p: int, k: int) -> bool:

@@ -17,7 +17,9 @@ import jax
 
 from bagua_jax._internal.jaxprs import digests
 from bagua_jax._internal.old_versions.runs import corrections
+from bagua_jax._internal.old_versions.runs import files as stored_files
 from bagua_jax._internal.system import machine, opened
+from bagua_jax._version import __version__
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._config import Run, names, own_code
 from bagua_jax.experiments._config.timeline import SECONDS
@@ -28,11 +30,11 @@ from bagua_jax.experiments._reuse import ancestry, sources, traced
 from bagua_jax.experiments._setup.data import inputs, split_seed
 from bagua_jax.experiments._setup.data.inputs import Inputs
 from bagua_jax.experiments._step import float64
-from bagua_jax.experiments._store import folders, integrity, origin
+from bagua_jax.experiments._store import encodings, folders, integrity, origin
 from bagua_jax.experiments._store.origin import Origin
 from bagua_jax.experiments._store.traces import LOADER, Part, Trace
 from bagua_jax.experiments.config.messages import describe_exception
-from bagua_jax.experiments.tasks import Task, _fingerprint
+from bagua_jax.experiments.tasks import Data, Task, _fingerprint
 
 _PRECISION = ("jax_enable_x64", "jax_default_matmul_precision")
 
@@ -116,6 +118,11 @@ class Present:
     def task(self) -> Task:
         """The task. Its module may set the precision, so load it in no other one."""
         return self._given.task if self._given else inputs.task_of(self.run)
+
+    @property
+    def data(self) -> Data:
+        """The task's data."""
+        return (self._given or inputs.of(self.run)).data
 
     @functools.cached_property
     def fingerprint(self) -> _fingerprint.Fingerprint:
@@ -205,7 +212,8 @@ def present(run: Run, given: Inputs | None = None) -> Present:
     """Return one object for a run throughout a command, so that it is judged once."""
     if given or not caches.is_in_a_command():
         return Present(run, given)
-    key = run.folder, run.key, run.label, repr(run.identity), split_seed.seed_of(run)
+    seeds = split_seed.seed_of(run), split_seed.of_partition(run)
+    key = run.folder, run.key, run.label, repr(run.identity), seeds
     known: dict[tuple, Present] = caches.command().presents
     return known.setdefault(key, Present(run))
 
@@ -268,11 +276,27 @@ def _compare(run: Run, begun: Origin | None, then: Digests, now: Present) -> Ver
         verdict = dataclasses.replace(verdict, parts=("data",), is_open=is_open)
     has_program = then and own_code.has_own_code(run.identity)
     verdict = _by_program(run, now, verdict) if has_program else verdict
+    if has_program and not verdict.is_outdated and _hands_out_old_names(run, now):
+        # Without an edit, another version may only read the same file differently.
+        event = "the names or the units of its data changed"
+        is_open = verdict.is_open or not (files or unknown or _is_of_today(run))
+        return Verdict(is_outdated=True, is_open=is_open, event=event)
     if not then or verdict.is_outdated or verdict.is_open:
         return verdict
     if (touched := sources.touched(run, begun, now.times)) and not _is_seen(run, now):
         return dataclasses.replace(verdict, is_open=True, touched=touched)
     return verdict
+
+
+def _hands_out_old_names(run: Run, now: Present) -> bool:
+    """Return whether a finished run describes other data; a stopped one renews that."""
+    if _is_stopped(run) or not now.has_data_of(origin.read(run.folder)):
+        return False
+    return encodings.are_outdated(run, now.data)
+
+
+def _is_of_today(run: Run) -> bool:
+    return stored_files.begun_by(run.folder) == __version__
 
 
 def _is_seen(run: Run, now: Present) -> bool:

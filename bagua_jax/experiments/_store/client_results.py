@@ -44,3 +44,12 @@ def read_holders(run: Run) -> dict[Name, int]:
     if stored is None:
         raise RunError(f"{run.folder / _HOLDERS} is missing. {AGAIN}")
     return dict(zip(stored.value["clients"], stored.value["workers"], strict=True))
+
+
+def names(run: Run) -> list[list[str]]:
+    """Return each list of the task's clients that a run has stored, as texts."""
+    tested = integrity.glance(run.folder / _FILE).get("clients")
+    holders = integrity.glance(run.folder / _HOLDERS)
+    held = holders.get("clients")
+    are_workers = held == holders.get("workers")  # numbered, and not the task's
+    return [[*map(str, x)] for x in (tested, not are_workers and held) if x]

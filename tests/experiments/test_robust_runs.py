@@ -92,3 +92,13 @@ def test_a_setting_that_tolerates_nobody_is_refused(aggregator, fields, lab):
 
 def test_a_mean_on_purpose_is_accepted(lab):
     assert lab.run("--check", algorithms=[fedavg("trimmed_mean(0)")])[0] == 0
+
+
+@pytest.mark.release
+def test_start_from_takes_the_statistics_that_were_scored(lab):
+    config = {"experiment": "e", "workers": SITES, "sharding": "natural", "rounds": 3}
+    config |= {"output": lab.root, "algorithms": [fedavg("median")]}
+    options = {"task": with_a_faulty_site(), "figures": False}
+    (first,) = experiments.run(config, **options)
+    (second,) = experiments.run(config, start_from=str(first.folder), **options)
+    assert second.metrics[0]["eval/loss"] == pytest.approx(first.summary["eval/loss"])

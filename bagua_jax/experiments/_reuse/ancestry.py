@@ -32,7 +32,7 @@ from bagua_jax.experiments._config import Run, keywords, paths
 from bagua_jax.experiments._reuse import inherited, sources
 from bagua_jax.experiments._setup import building, catalog, optimizers, personal, server
 from bagua_jax.experiments._setup.data import inputs, split_seed
-from bagua_jax.experiments._step import devices, float64
+from bagua_jax.experiments._step import devices, float64, statistics
 from bagua_jax.experiments._step.federated import (
     Population,
     paths_of,
@@ -514,6 +514,9 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
         own = jax.eval_shape(task.init_state, jax.random.key(0))
         for path, x in jax.tree.leaves_with_path(own):
             name = f".task.model{keystr(path)}"
+            has_rows = name in arrays and arrays[name].shape != x.shape
+            if has_rows and source.algorithm.arguments.get("aggregator"):
+                arrays[name] = statistics.middle(arrays[name])  # as it was scored
             moments[name] = mean(name, x)
 
     def keep_moment(path, new):

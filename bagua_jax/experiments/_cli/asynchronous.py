@@ -542,7 +542,9 @@ def _save_report(command: AsyncCommand, run: Run, folder: Path) -> None:
     from bagua_jax.experiments._reports.quality import stalled
     from bagua_jax.experiments._reports.terminal import Table
     from bagua_jax.experiments._setup.data import inputs
+    from bagua_jax.experiments._step import statistics
     from bagua_jax.experiments._store import integrity
+    from bagua_jax.experiments._store.folders import MEDIAN_STATE
     from bagua_jax.experiments._train.asynchronous import results
     from bagua_jax.experiments._train.asynchronous.replay import (
         replay,
@@ -562,6 +564,7 @@ def _save_report(command: AsyncCommand, run: Run, folder: Path) -> None:
         "algorithm": run.algorithm.name,
         "steps": last["step"],
         **of_classes(last, data.train),
+        **({MEDIAN_STATE: True} if statistics.takes_median(run, task) else {}),
         "diverged": False,
         **{k: v for k, v in last.items() if k != "step"},
         "wire": None,  # traffic depends on which workers meet, and when

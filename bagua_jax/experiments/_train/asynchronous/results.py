@@ -14,7 +14,7 @@ from bagua_jax._internal.jaxprs import seeded
 from bagua_jax.experiments._config import Run
 from bagua_jax.experiments._setup.data import objective
 from bagua_jax.experiments._setup.data.feed import feed
-from bagua_jax.experiments._step import evaluation
+from bagua_jax.experiments._step import evaluation, statistics
 from bagua_jax.experiments._store import client_results, integrity
 from bagua_jax.experiments._train.asynchronous.records import (
     ModelRecord,
@@ -81,6 +81,7 @@ def averaged(
                 stacked=True,
                 each_worker=False,
                 by_client=by_client,
+                is_robust=statistics.takes_median(run, task),
             ),
         }
     client_results.record(run.stored_in(folder, run.key), by_client)

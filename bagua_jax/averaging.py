@@ -40,11 +40,12 @@ import optax
 
 from bagua_jax import buckets, primitives
 from bagua_jax._internal import checks, precision
+from bagua_jax._internal.robustness import tolerates_nobody
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.contexts import TraceContext
 from bagua_jax._internal.worker_weights import is_one
 from bagua_jax._storage import Storage
-from bagua_jax.aggregators import Aggregator, Rows
+from bagua_jax.aggregators import Aggregator, Rows, median
 from bagua_jax.compressors import Compressor, compatibility, identity
 from bagua_jax.compressors._form import Form
 from bagua_jax.compressors.base import form_of
@@ -542,11 +543,14 @@ class _Exchange:
     def _combine(self):
         """Combine messages by the aggregator; compiled for each number of messages."""
         assert self.aggregator is not None
-        combine = self.aggregator.combine
+        aggregator = self.aggregator
 
         def combine_bucket(form, like, *payloads):
+            # A trimmed mean of too few would remove none, and the run must go on.
+            count = len(payloads)
+            is_too_few = count > 2 and tolerates_nobody(aggregator.breakdown, count)
             rows = [form.decompress(x, like) if like.size else like for x in payloads]
-            return combine(jnp.stack(rows))
+            return (median() if is_too_few else aggregator).combine(jnp.stack(rows))
 
         def combine_all(forms, like, messages):
             return [

@@ -128,3 +128,10 @@ def test_unsupported_plans_and_weights_are_refused():
     robust = averaging("mine", None, AXIS, aggregator=aggregators.median())
     with pytest.raises(ValueError, match="mine: median.* takes no weights"):
         robust.mean([(x,), (x,)], [1, 2], like=x)
+
+
+def test_a_version_with_too_few_messages_to_trim_takes_their_median():
+    exchange = averaging("test", None, AXIS, aggregator=aggregators.trimmed_mean(0.25))
+    moves = [jnp.full(3, x) for x in (1.0, 2.0, 1e9)]
+    messages = [exchange.offer(x, *exchange.init(x), KEY, 0, 0)[0] for x in moves]
+    np.testing.assert_array_equal(exchange.mean(messages, like=moves[0]), 2)

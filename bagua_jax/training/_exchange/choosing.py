@@ -262,7 +262,12 @@ def _warn_of_sums(
         "kernel outside of shard_map computes the sum, or its rows are not in batch=, "
         f"or are no multiple of {grid.n}."
     )
-    if crossings.unknown:
+    if causes[left[0]] & crossings.integers:
+        why = (
+            "That product adds integers, and only sums of floats are exchanged. Give "
+            "it preferred_element_type=jnp.float32."
+        )
+    elif crossings.unknown:
         why += (
             f" The call cannot follow the rows through {crossings.unknown}; run that "
             "in a shard_map over the workers."

@@ -60,6 +60,7 @@ class Crossings:
         merges: reshapes that put the rows behind another axis, by their ``blocks``.
         merged: the first of them whose rows are summed.
         cut: the first scan or dynamic slice along the rows.
+        integers: the crossings that are products of integers.
         sorts: the crossings that sort along the rows.
         reordered: the first gather of activations in the order of such a sort.
         has_undivided_noise: whether random numbers without known rows are drawn.
@@ -76,6 +77,7 @@ class Crossings:
         self.merges: dict[int, Traffic] = {}
         self.merged: Traffic | None = None
         self.cut: Traffic | None = None
+        self.integers = 0
         self.sorts = 0
         self.reordered: Traffic | None = None
         self.has_undivided_noise = False

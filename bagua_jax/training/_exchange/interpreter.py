@@ -44,6 +44,7 @@ from bagua_jax.training._exchange.crossings import (
 )
 from bagua_jax.training._exchange.dimensions import shape_of
 from bagua_jax.training._exchange.grid import Grid, Rows, in_mesh_of
+from bagua_jax.training._exchange.sums import is_inexact
 from bagua_jax.training._exchange.values import Value, barrier, union
 
 _Layouts = Sequence[Layout | None]
@@ -132,6 +133,9 @@ class Interpreter:
         name = eqn.primitive.name
         if name == "optimization_barrier":
             return barrier(ins, [True] * len(ins))
+        if name == "device_put" and len(ins) > 1:
+            each = zip(_one_by_one(eqn), ins, layouts, strict=True)
+            return [self.primitive(one, [v], [layout])[0] for one, v, layout in each]
         rules = {"all_gather": self.all_gather, "reduce_scatter": self.reduce_scatter}
         return rules.get(name, self.primitive)(eqn, ins, layouts)
 
@@ -252,6 +256,8 @@ class Interpreter:
         bit = self.bit(eqn, moves.of_mixing(eqn, mixed))
         if name == "dynamic_slice":
             crossings.cut = crossings.cut or exact(eqn, bytes_of(*mixed))
+        elif name in kinds.CONTRACTIONS and not is_inexact(eqn.outvars[0]):
+            crossings.integers |= bit
         elif name == "sort":
             crossings.sorts |= bit
         elif name == "gather" and ins[1].needs & crossings.sorts and ins[0].x.ndim > 1:
@@ -421,3 +427,15 @@ def _is_compressible(x: Any) -> bool:
     dtype = jnp.result_type(x)
     has_bytes = jnp.issubdtype(dtype, jnp.inexact) and jnp.finfo(dtype).bits >= 8
     return has_bytes and sum(length > 1 for length in jnp.shape(x)) > 1
+
+
+def _one_by_one(eqn: Any) -> list[Any]:
+    """Split a ``device_put`` into one for each array; its parameters list them."""
+    return [
+        eqn.replace(
+            invars=[old],
+            outvars=[new],
+            params={key: values[k : k + 1] for key, values in eqn.params.items()},
+        )
+        for k, (old, new) in enumerate(zip(eqn.invars, eqn.outvars, strict=True))
+    ]

@@ -5,13 +5,17 @@ which are equal (*invariant*). The functions here read, change and check these t
 They communicate nothing. Algorithms import them from :mod:`bagua_jax.primitives`.
 """
 
+import functools
 import sys
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.ad_checkpoint import checkpoint_name
 
 __all__ = [
     "AxisName",
@@ -36,6 +40,12 @@ __all__ = [
 
 AxisName = str | tuple[str, ...]
 """A mapped axis of workers, or a hierarchy such as ``("node", "local")``."""
+
+# While types are inferred, declarations and checks are labels of `checkpoint_name`.
+# Their lines are one of these two, an axis, and the message of a check.
+VARIES = "bagua_jax.varies"
+MUST_VARY = "bagua_jax.must_vary"
+_INFERS_TYPES = jax.make_user_context(False)
 
 
 def axis_names(axis_name: AxisName) -> tuple[str, ...]:
@@ -107,7 +117,21 @@ def num_peers(axis_name: AxisName, caller: str) -> int:
 
 def worker_key(key: jax.Array, axis_name: AxisName) -> jax.Array:
     """Derive this worker's PRNG key from one that is equal on all workers."""
-    return jax.random.fold_in(key, axis_index(axis_name, "worker_key"))
+    return key_of(key, axis_index(axis_name, "worker_key"))
+
+
+def key_of(key: jax.Array, worker: jax.typing.ArrayLike) -> jax.Array:
+    """Fold the index of a worker or a client into a key, typed or raw.
+
+    The ``fold_in`` of ``unsafe_rbg`` commutes, so layer i of worker j would get the key
+    of layer j of worker i. Such keys are folded as ``rbg`` folds its own.
+    """
+    if str(jax.random.key_impl(key)) != "unsafe_rbg":
+        return jax.random.fold_in(key, worker)
+    safe = jax.random.wrap_key_data(jax.random.key_data(key), impl="rbg")
+    data = jax.random.key_data(jax.random.fold_in(safe, worker))
+    is_typed = jnp.issubdtype(key.dtype, jax.dtypes.prng_key)
+    return jax.random.wrap_key_data(data, impl="unsafe_rbg") if is_typed else data
 
 
 def manual_axes() -> tuple[str, ...]:
@@ -120,9 +144,20 @@ def has_unequal_axes(error: Exception) -> bool:
     return "manual axis types" in str(error)
 
 
-def has_unequal_branches(error: Exception) -> bool:
-    """Return whether :func:`has_unequal_axes` holds for a branch, and not a loop."""
-    return has_unequal_axes(error) and "branches must have" in str(error)
+def is_about_types(error: Exception) -> bool:
+    """Return whether JAX refuses a program because of the types of varying values."""
+    words = "{V:", "manual axis type", "manual_axis_type", "check_vma"
+    return any(x in str(error) for x in words)
+
+
+def inferring_types() -> AbstractContextManager:
+    """Record declarations and checks in a trace whose types will be inferred."""
+    return _INFERS_TYPES(True)
+
+
+def infers_types() -> bool:
+    """Return whether this is traced inside of :func:`inferring_types`."""
+    return _INFERS_TYPES.value
 
 
 def inside_shard_map(axis: str) -> bool:
@@ -248,6 +283,10 @@ def worker_local(tree: Any, axis_name: AxisName) -> Any:
             x = jnp.asarray(x)
         if not isinstance(x, jax.Array):
             return x
+        if infers_types():
+            for axis in axes:
+                x = checkpoint_name(x, f"{VARIES}\n{axis}")
+            return x
         missing = tuple(axis for axis in axes if axis not in varying_axes(x))
         return lax.pcast(x, missing, to="varying") if missing else x
 
@@ -297,6 +336,24 @@ def refuse_graphs(tree: Any, caller: str) -> None:
             )
 
 
+def can_check(axis: str) -> bool:
+    """Return whether the types over an axis are known, or will be inferred."""
+    return is_typed(axis) or (infers_types() and inside_shard_map(axis))
+
+
+def require_varying(
+    arrays: Sequence[Any], axis: str, message: Callable[[], str]
+) -> None:
+    """Raise a ``ValueError`` unless one of some arrays varies over an axis.
+
+    :func:`can_check` must hold. If types are inferred, it is raised after the trace.
+    """
+    if infers_types():
+        checkpoint_name(list(arrays), f"{MUST_VARY}\n{axis}\n{message()}")
+    elif not any(axis in varying_axes(x) for x in arrays):
+        raise ValueError(message())
+
+
 def require_local(updates: Any, axis_name: AxisName, caller: str) -> None:
     """Raise if gradients are already summed or averaged over the workers.
 
@@ -314,20 +371,20 @@ def require_local(updates: Any, axis_name: AxisName, caller: str) -> None:
             (``shard_map`` with ``check_vma=True``). Under ``vmap`` or with
             ``check_vma=False`` gradients are local, and nothing is checked.
     """
-    for axis in axis_names(axis_name):
-        if not is_typed(axis):
-            continue
+
+    def message(axis: str, path: Any) -> str:
+        return (
+            f"{caller}: the gradients are already summed over {axis!r} (JAX adds them "
+            "up when params are replicated), or averaged (by a lax.pmean or psum of "
+            "yours, or a transform before this one); seen at leaf "
+            f"'{jax.tree_util.keystr(path)}'. Pass each worker's own gradients, which "
+            "this transform averages: loss, grads = bagua_jax.value_and_grad(loss_fn, "
+            f"{axis_name!r})(params, ...), and no average after it."
+        )
+
+    for axis in filter(can_check, axis_names(axis_name)):
         for path, leaf in jax.tree_util.tree_leaves_with_path(updates):
-            if axis not in varying_axes(leaf):
-                raise ValueError(
-                    f"{caller}: the gradients are already summed over {axis!r} (JAX "
-                    "adds them up when params are replicated), or averaged (by a "
-                    "lax.pmean or psum of yours, or a transform before this one); seen "
-                    f"at leaf '{jax.tree_util.keystr(path)}'. Pass "
-                    "each worker's own gradients, which this transform averages: loss, "
-                    f"grads = bagua_jax.value_and_grad(loss_fn, {axis_name!r})(params, "
-                    "...), and no average after it."
-                )
+            require_varying([leaf], axis, functools.partial(message, axis, path))
 
 
 def require_own_updates(updates: Any, axis_name: AxisName, caller: str) -> None:
@@ -343,16 +400,18 @@ def require_own_updates(updates: Any, axis_name: AxisName, caller: str) -> None:
     Raises:
         ValueError: if all leaves are invariant over the axis and types are tracked.
     """
-    for axis in axis_names(axis_name):
-        if not is_typed(axis):
-            continue
-        if not any(axis in varying_axes(leaf) for leaf in jax.tree.leaves(updates)):
-            raise ValueError(
-                f"{caller}: the updates are equal on all workers of {axis!r}: the "
-                "gradients were averaged (lax.pmean, psum or a gradient-side "
-                "transform), or summed by JAX (params are replicated). This transform "
-                "exchanges parameters after each worker's own step. Remove the "
-                "average, and use loss, grads = bagua_jax.value_and_grad(loss_fn, "
-                f"{axis_name!r})(params, ...). (If updates are equal on purpose: "
-                f"bagua_jax.worker_local(updates, {axis_name!r}).)"
-            )
+
+    def message(axis: str) -> str:
+        return (
+            f"{caller}: the updates are equal on all workers of {axis!r}: the "
+            "gradients were averaged (lax.pmean, psum or a gradient-side transform), "
+            "or summed by JAX (params are replicated). This transform exchanges "
+            "parameters after each worker's own step. Remove the average, and use "
+            f"loss, grads = bagua_jax.value_and_grad(loss_fn, {axis_name!r})(params, "
+            "...). (If updates are equal on purpose: "
+            f"bagua_jax.worker_local(updates, {axis_name!r}).)"
+        )
+
+    for axis in filter(can_check, axis_names(axis_name)):
+        leaves = jax.tree.leaves(updates)
+        require_varying(leaves, axis, functools.partial(message, axis))

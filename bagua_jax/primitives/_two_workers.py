@@ -18,6 +18,7 @@ from bagua_jax._internal.jaxprs import kinds
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
+    infers_types,
     inside_shard_map,
     vary_like,
     worker_local,
@@ -61,6 +62,7 @@ def _instead(
     """Return ``by_swap`` on the bits if that is faster for x, and else ``usual``."""
     if not (
         uses_gloo()
+        and not infers_types()  # no program shows that a swap gathers
         and all(map(inside_shard_map, axis_names(axis)))
         and lax.axis_size(axis) == 2
         and not any(mesh_axes.typed_layout(x))  # x would lose these axes

@@ -1,5 +1,6 @@
 """``value_and_grad`` for losses of the global batch, and of one worker's batch."""
 
+import math
 import operator
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -17,7 +18,7 @@ from bagua_jax.compressors import Compressor, numerics
 from bagua_jax.primitives import AxisName
 from bagua_jax.training._exchange import door, signatures
 from bagua_jax.training._global_batch import separate
-from bagua_jax.training._per_worker import mistakes, sample_weights
+from bagua_jax.training._per_worker import any_model, mistakes, sample_weights
 from bagua_jax.training.workers import Workers
 
 __all__ = ["grad", "nnx_value_and_grad", "value_and_grad"]
@@ -238,8 +239,17 @@ def value_and_grad(
             return primitives.worker_local(loss, axis_name), aux
 
         grad_fn = jax.value_and_grad(loss_fn, argnums, True, allow_int=allow_int)
-        (loss, aux), grads = grad_fn(*own, **kwargs)
-        _refuse_shards(grads, axis_name, caller)
+
+        def differentiate(args, kwargs):
+            value, grads = grad_fn(*args, **kwargs)
+            _refuse_shards(grads, axis_name, caller)
+            return value, grads
+
+        ((loss, aux), grads), is_untyped = any_model.call(differentiate, (own, kwargs))
+        if is_untyped:
+            is_one = isinstance(argnums, int)
+            params = own[argnums] if is_one else tuple(own[k] for k in differentiated)
+            grads = _as_with_types(grads, params, loss, axis_name)
         if share is not None:
             grads = jax.tree.map(lambda g: _drop_not_finite(g, share), grads)
         sample_weights.note(grads, total)
@@ -411,6 +421,30 @@ def nnx_value_and_grad(
     return wrapped
 
 
+def _as_with_types(grads: Any, params: Any, loss: Any, axis_name: AxisName) -> Any:
+    """Turn gradients that were taken without types into those that types would give.
+
+    They differ if a ``shard_map`` has further axes, as for tensor parallelism. Without
+    types, each copy of the loss along these axes counts, and each copy of a parameter
+    gets only its own part of the gradient.
+    """
+    others = {*replication.manual_axes()} - {*replication.axis_names(axis_name)}
+    copies = math.prod(map(jax.lax.axis_size, others - replication.varying_axes(loss)))
+
+    def of_leaf(gradient: Any, param: Any) -> Any:
+        if gradient.dtype == jax.dtypes.float0:
+            return gradient
+        if shared := tuple(sorted(others - replication.varying_axes(param))):
+            gradient = primitives.total(
+                primitives.worker_local(gradient, shared), shared
+            )
+        return replication.vary_like(
+            gradient / copies if copies > 1 else gradient, param
+        )
+
+    return jax.tree.map(of_leaf, grads, params)
+
+
 def _refuse_shards(grads: Any, axis_name: AxisName, caller: str) -> None:
     """Raise if the loss gathers its parameters over all axes of the workers."""
     for path, axes in scattered.axes_by_leaf(grads):
@@ -433,7 +467,7 @@ def _fold_worker(key: jax.Array, index: jax.Array) -> jax.Array:
     """Fold a worker's index into its keys; worker 0 keeps the original ones."""
     is_typed = jnp.issubdtype(key.dtype, jax.dtypes.prng_key)
     keys = key if is_typed else jax.random.wrap_key_data(key)
-    fold = jax.vmap(lambda k: jax.random.fold_in(k, index))
+    fold = jax.vmap(lambda k: replication.key_of(k, index))
     own = jnp.where(index == 0, keys, fold(keys.reshape(-1)).reshape(keys.shape))
     return own if is_typed else jax.random.key_data(own)
 

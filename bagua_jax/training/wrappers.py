@@ -1,5 +1,6 @@
 """Wrappers for optax transforms: varying types, local state, micro-batches."""
 
+import functools
 from typing import Any, NamedTuple
 
 import jax
@@ -97,18 +98,20 @@ def local(
     """
     tx = per_worker.transform(tx, axis_name)
 
+    def message(axis: str) -> str:
+        return (
+            f"local: the gradients are equal on all workers of {axis!r}: averaged by "
+            "an exchange or a lax.pmean before it, or summed by JAX. Put local(tx, "
+            "axis_name) before the exchange, and use transforms after it without "
+            "local. Get this worker's gradients from "
+            f"bagua_jax.value_and_grad(loss_fn, {axis_name!r})(params, ...)."
+        )
+
     def update_fn(updates, state, params=None, **extra_args):
         replication.axis_size(axis_name, "local")
-        for axis in (axis_name,) if isinstance(axis_name, str) else axis_name:
-            if any(replication.is_invariant(g, axis) for g in jax.tree.leaves(updates)):
-                raise ValueError(
-                    f"local: the gradients are equal on all workers of {axis!r}: "
-                    "averaged by an exchange or a lax.pmean before it, or summed by "
-                    "JAX. Put local(tx, axis_name) before the exchange, and use "
-                    "transforms after it without local. Get this worker's gradients "
-                    f"from bagua_jax.value_and_grad(loss_fn, {axis_name!r})(params, "
-                    "...)."
-                )
+        for axis in filter(replication.can_check, replication.axis_names(axis_name)):
+            for g in jax.tree.leaves(updates):
+                replication.require_varying([g], axis, functools.partial(message, axis))
         return tx.update(updates, state, params, **extra_args)
 
     return optax.GradientTransformationExtraArgs(tx.init, update_fn)

@@ -42,7 +42,7 @@ def with_keys(
 
     def equation(eqn, inputs):
         form = forms.nested(eqn)
-        if _is_kept(eqn):
+        if is_kept(eqn):
             return running.apply(eqn, *inputs)
         if forms.is_draw(eqn):
             return running.apply(eqn, changed(inputs[0]), *inputs[1:])
@@ -72,7 +72,7 @@ def from_shared_bits(
     def run(body, marks, is_entered=True):
         def equation(eqn, marks):
             name, form, mark = eqn.primitive.name, forms.nested(eqn), join(marks)
-            if _is_kept(eqn):
+            if is_kept(eqn):
                 pass
             elif isinstance(form, forms.Known):
                 is_in = is_entered and isinstance(form, _ENTERED)
@@ -101,7 +101,7 @@ def all_depend_on(jaxpr: Any, inputs: Sequence[bool]) -> bool:
         return running.evaluate(body.jaxpr, consts, marks, equation, lambda _: False)
 
     def equation(eqn, marks):
-        if not _is_kept(eqn):
+        if not is_kept(eqn):
             if isinstance(form := forms.nested(eqn), forms.Known):
                 return flow.settle(form, marks, any, run)[1]
             if forms.is_draw(eqn) and not marks[0]:
@@ -115,7 +115,7 @@ def all_depend_on(jaxpr: Any, inputs: Sequence[bool]) -> bool:
 def out_of_reach(jaxpr: Any) -> list[str]:
     """Name the operations that draw, and whose keys :func:`with_keys` cannot change."""
     found = []
-    for eqn in (e for e in jaxpr.eqns if not _is_kept(e)):
+    for eqn in (e for e in jaxpr.eqns if not is_kept(e)):
         if isinstance(forms.nested(eqn), _ENTERED):
             found += [name for j in forms.called(eqn) for name in out_of_reach(j)]
         elif _draws_inside(eqn) or (forms.is_generator(eqn) and not forms.is_draw(eqn)):
@@ -129,5 +129,13 @@ def _draws_inside(eqn: Any) -> bool:
     return any(map(forms.is_generator, forms.equations_in(eqn)))
 
 
-def _is_kept(eqn: Any) -> bool:
+def kept(eqn: Any) -> Any:
+    """Return an equation as if it had been traced inside ``jax.named_scope(KEPT)``."""
+    source = eqn.source_info
+    scopes = source.name_stack.extend(KEPT)
+    return eqn.replace(source_info=source.replace(name_stack=scopes))
+
+
+def is_kept(eqn: Any) -> bool:
+    """Return whether an equation is inside ``jax.named_scope(KEPT)``."""
     return KEPT in str(eqn.source_info.name_stack)

@@ -174,13 +174,19 @@ class Cond:
 
 @dataclass(frozen=True)
 class ShardMap(_OneBody):
-    """``jax.shard_map``; ``axes`` are the mesh axes that it makes manual."""
+    """``jax.shard_map``.
+
+    Attributes:
+        axes: the mesh axes that it makes manual.
+        own: in a worker's program of ``local_training``, how it runs its own shard.
+    """
 
     mesh: Any
     in_specs: tuple[Any, ...]
     out_specs: tuple[Any, ...]
     axes: frozenset[str]
     check_vma: bool
+    own: Any = None
 
     @property
     def options(self) -> dict[str, Any]:
@@ -314,6 +320,17 @@ def is_recomputed(eqn: Any) -> bool:
     return "rematted_computation" in str(eqn.source_info.name_stack)
 
 
+def is_backward(eqn: Any, is_inside: bool) -> bool:
+    """Return whether an equation is part of a backward pass, and no recomputation.
+
+    ``is_inside`` says the same of the equation whose body it is in.
+    """
+    scopes = str(eqn.source_info.name_stack)
+    return "rematted_computation" not in scopes and (
+        is_inside or "transpose(" in scopes
+    )
+
+
 def axes_of(eqn: Any) -> tuple[str, ...]:
     """Return the named axes of a collective, of ``axis_index``, or of a cast."""
     axes = eqn.params.get("axis_name", eqn.params.get("axes"))
@@ -324,6 +341,12 @@ def axes_of(eqn: Any) -> tuple[str, ...]:
 def has_effects(eqn: Any) -> bool:
     """Return whether an equation must run even if nothing reads its results."""
     return any(type(effect).__name__ != "NamedAxisEffect" for effect in eqn.effects)
+
+
+def has_callback(jaxpr: Any) -> bool:
+    """Return whether an open jaxpr calls Python, also to print."""
+    names = (eqn.primitive.name for eqn in all_equations(jaxpr))
+    return any("callback" in name or name == "debug_print" for name in names)
 
 
 def label(eqn: Any) -> str | None:
@@ -435,7 +458,7 @@ _READERS: dict[str, Callable[[Any], Known | Kernel]] = {
     "while": _while,
     "cond": _cond,
     "shard_map": _shard_map,
-    "pallas_call": lambda eqn: Kernel(),
+    **dict.fromkeys(("pallas_call", "mpmd_map", "core_map"), lambda eqn: Kernel()),
 }
 
 # A primitive that JAX exports is found by identity, whatever it is called.
@@ -451,7 +474,6 @@ _COMBINING = ("scatter", "reduce", "select_and_scatter")
 _CLOSED = {"custom_linear_solve", "custom_vmap_call", "custom_partitioning"}
 _CLOSED |= {"custom_transpose_call", "custom_dce_call", "linear_call", "remat_opt"}
 _CLOSED |= {"composite", "compute_on", "xla_metadata_call", "fused_call", "run_state"}
-_CLOSED |= {"core_map", "mpmd_map"}
 
 
 # --- high-level primitives (hijax), which JAX expands before it compiles ---

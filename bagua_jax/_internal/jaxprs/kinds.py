@@ -41,6 +41,9 @@ BARRIER = "sharding_barrier"
 EXPECTATION = "expect_shardings"
 """Our own check of ``exchange=``. It returns a flag, and then its arrays unchanged."""
 
+RETYPE = "retype"
+"""Our own identity, of ``patches.untyped``. It sets the varying axes of a type."""
+
 RETYPINGS = _names("pvary")
 """They keep every bit, and let the type vary between workers."""
 
@@ -114,6 +117,9 @@ CONTRACTIONS = _names("conv_general_dilated dot_general ragged_dot_general")
 
 PSUMS = _names("psum psum_invariant")
 
+AGREEING = PSUMS | _names("all_gather all_gather_invariant pmax pmin")
+"""All workers get the same result."""
+
 SILENT = RETYPINGS | {"axis_index"}
 """They name an axis, and send nothing."""
 
@@ -157,7 +163,9 @@ def has_own_vmap_rule(eqn: Any) -> bool:
 def is_identity(eqn: Any) -> bool:
     """Return whether output i of an equation is its input i, bit for bit."""
     name = eqn.primitive.name
-    return name in IDENTITIES or name == BARRIER or forms.label(eqn) is not None
+    return (
+        name in IDENTITIES or name in (BARRIER, RETYPE) or forms.label(eqn) is not None
+    )
 
 
 def is_copy(eqn: Any) -> bool:

@@ -1,11 +1,11 @@
-"""Run code that knows nothing of ``shard_map``'s types inside a step that has them.
+"""Trace code without the types of ``shard_map``, inside a step that has them.
 
-With ``check_vma=True`` a scan from zeros (flax's RNNs) and a Pallas kernel are errors.
-Worse, a primitive that drops the type of its result makes JAX sum its cotangent over
-the workers. Models are therefore traced without these types, and algorithms with them.
+``training._per_worker.any_model`` says why a model may need that. The runner traces
+every task's model in this way.
 """
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import jax
@@ -33,14 +33,19 @@ def untyped(function: Callable[..., Any]) -> Callable[..., Any]:
         axes = replication.manual_axes()
         if not axes or not replication.is_typed(axes):
             return function(*args)
-        from jax._src import config  # private: importing the package must not need it
-
         args = jax.tree.map(lambda x: retype(x, frozenset()), args)
-        with config._check_vma(False):
+        with types_off():
             out = function(*args)
         return jax.tree.map(lambda x: retype(jnp.asarray(x), frozenset(axes)), out)
 
     return call
+
+
+def types_off() -> AbstractContextManager:
+    """Trace as with ``check_vma=False``."""
+    from jax._src import config  # private: importing the package must not need it
+
+    return config._check_vma(False)
 
 
 def retype(x: Any, axes: frozenset[str]) -> Any:
@@ -49,7 +54,7 @@ def retype(x: Any, axes: frozenset[str]) -> Any:
 
 
 # It has no derivative, because JAX would choose collectives by the wrong types.
-_retype_p = kinds.OwnPrimitive("retype")
+_retype_p = kinds.OwnPrimitive(kinds.RETYPE)
 _retype_p.def_impl(lambda x, axes: x)
 _retype_p.def_abstract_eval(replication.with_varying_axes)
 mlir.register_lowering(_retype_p, lambda _, x, axes: [x])

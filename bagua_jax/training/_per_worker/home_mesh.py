@@ -12,6 +12,7 @@ import jax
 from jax.sharding import Mesh
 
 from bagua_jax._internal import debugging, mesh_axes
+from bagua_jax._internal.jaxprs import forms
 from bagua_jax.training._per_worker import meshes
 
 
@@ -61,8 +62,10 @@ def jit(
     def program_for(args: tuple, types: tuple) -> Any:
         if any(t.memory_space == jax.memory.Space.Host for t in types):
             return general  # its move between the meshes also loads offloaded arrays
-        results = jax.jit(retyping, **options).eval_shape(*args)
-        shardings = shardings_of(args[0], results)
+        traced = jax.jit(retyping, **options).trace(*args)
+        if forms.has_callback(traced.jaxpr.jaxpr):
+            return general  # JAX cannot lower it in a program with two meshes
+        shardings = shardings_of(args[0], traced.out_info)
         return jax.jit(retyping, out_shardings=shardings, **options)
 
     def apply(args: tuple) -> Any:

@@ -20,7 +20,7 @@ from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.patches import nested_maps
 from bagua_jax._internal.workarounds.fusion import are_buckets_ordered
 from bagua_jax.primitives import _packed, on_nodes, varying_axes, worker_local
-from bagua_jax.training._per_worker import meshes, simulating
+from bagua_jax.training._per_worker import any_model, meshes, simulating
 from bagua_jax.training._per_worker.specs import (
     BATCH,
     batch_axis,
@@ -50,13 +50,10 @@ def trace(
     fn: Callable[..., Any],
     args: tuple,
     specs: list,
-    *,
-    is_typed: bool = True,
 ) -> Traced:
     """Trace a per-worker function, and infer which of its outputs vary.
 
     ``shard_map`` on an abstract mesh gives each output a type with its varying axes.
-    Without ``is_typed`` JAX neither checks nor tracks them, so the specs mean nothing.
     """
     found: list[Any] = []
 
@@ -72,7 +69,6 @@ def trace(
         in_specs=tuple(mesh_spec(workers, spec) for spec in specs),
         out_specs=workers.spec,
         axis_names=set(workers.axes),
-        check_vma=is_typed,
     )
     with meshes.tracing_on(mesh):
         jaxpr = jax.make_jaxpr(mapped)(*map(shape_of, jax.tree.leaves(args))).jaxpr
@@ -164,6 +160,7 @@ def _make_body(
 ):
     """Adapt a function to shard_map: flat arguments, without the worker axis."""
     structure = jax.tree.structure(args)
+    fn = any_model.of_step(fn)
 
     def body(*leaves):
         local = [

@@ -29,8 +29,6 @@ from bagua_jax.training._per_worker.specs import (
 from bagua_jax.training._rows import totals
 from bagua_jax.training._rows.pairs import Unpaired
 
-_LOSS_MARKS = reductions.LOSS, reductions.WEIGHTED_LOSS
-
 _GLOBAL_FIX = (
     "or keep the loss of the global batch under your own jax.jit, with "
     "bagua_jax.value_and_grad(loss_fn, workers, exchange=...)."
@@ -207,7 +205,9 @@ def mark_loss(loss: jax.Array, is_weighted: bool) -> jax.Array:
 
 def has_marked_loss(jaxpr: Any) -> bool:
     """Return whether a step takes a gradient with :func:`bagua_jax.value_and_grad`."""
-    return any(forms.label(eqn) in _LOSS_MARKS for eqn in forms.all_equations(jaxpr))
+    return any(
+        forms.label(eqn) in reductions.LOSSES for eqn in forms.all_equations(jaxpr)
+    )
 
 
 def _doubts(jaxpr: Any, axes: Sequence[str], rows: set[int]) -> list[str]:
@@ -284,7 +284,7 @@ class _LossFinder:
         for eqn in jaxpr.eqns:
             reads = [read(v) for v in eqn.invars]
             source = _merge_sources(reads)
-            if forms.label(eqn) in _LOSS_MARKS:
+            if forms.label(eqn) in reductions.LOSSES:
                 self.found[id(eqn)] = source
             if eqn.primitive.name == "axis_index":
                 source = source._replace(is_own=True)

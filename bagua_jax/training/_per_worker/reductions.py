@@ -13,7 +13,7 @@ from typing import Any
 
 import jax.numpy as jnp
 
-from bagua_jax._internal import jaxprs, replication
+from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms, kinds
 
 LOSS = "bagua_jax.loss"
@@ -21,6 +21,8 @@ LOSS = "bagua_jax.loss"
 
 WEIGHTED_LOSS = "bagua_jax.weighted_loss"
 """The same, if it got ``weight``."""
+
+LOSSES = LOSS, WEIGHTED_LOSS
 
 
 class _Is(enum.Flag):
@@ -106,7 +108,7 @@ class _Reader:
         if not _is_float(out):
             mark &= ~_Is.MODEL
         mark |= self._counts(eqn, inputs, out)
-        if not replication.varying_axes(out.aval) & self._axes:
+        if eqn.primitive.name in kinds.AGREEING and self._axes <= {*forms.axes_of(eqn)}:
             mark &= ~(_Is.OWN | _Is.COUNT)
         return mark
 

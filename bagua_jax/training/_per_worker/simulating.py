@@ -230,12 +230,15 @@ class _Turns:
             jaxprs.run_equations(equations, own, lambda e, xs: jaxprs.apply(e, *xs))
             return [own[x] for x in outputs]
 
-        looped = _looped(model, len(self.shape))
+        has_effects = any(map(forms.has_effects, equations))
+        looped = _looped(model, len(self.shape), has_effects)
         results = looped(self.marker, [values[x] for x in inputs])
         return dict(zip(outputs, results, strict=True))
 
 
-def _looped(model: Callable[[list], list], depth: int) -> Callable[[Any, list], list]:
+def _looped(
+    model: Callable[[list], list], depth: int, has_effects: bool
+) -> Callable[[Any, list], list]:
     """Return ``(marker, arrays) -> arrays``, which ``depth`` vmaps turn into loops.
 
     Unlike with ``sequential_vmap``, a result that is equal on all workers stays so, and
@@ -243,12 +246,15 @@ def _looped(model: Callable[[list], list], depth: int) -> Callable[[Any, list], 
     """
     if not depth:
         return lambda _, xs: model(xs)
-    inner = _looped(model, depth - 1)
+    inner = _looped(model, depth - 1, has_effects)
     call = custom_vmap(lambda _, xs: model(xs))
 
     @call.def_vmap
     def loop(size, is_mapped, markers, xs):
         are_own = is_mapped[1]
+        if not any(are_own) and not has_effects:
+            results = inner(markers[0], xs)
+            return results, [False] * len(results)
 
         def turn(rows):
             marker, own = rows

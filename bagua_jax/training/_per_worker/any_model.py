@@ -1,0 +1,137 @@
+"""Run a worker's function, although its model knows nothing of varying types.
+
+Inside ``shard_map``, JAX types each value as varying between workers or not. A scan
+from zeros and a Pallas kernel are then errors. Worse, an external kernel drops the
+type, so JAX takes its result for equal on all workers, and sums its cotangent.
+
+A function is first traced with the types, and most need no more. Otherwise it is traced
+again without them, and the types of its results are inferred from its program. Checks
+that would have read a type are then made on that program.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+from jax.core import Tracer
+
+from bagua_jax._internal import in_optax, replication
+from bagua_jax._internal.jaxprs import differing, forms
+from bagua_jax._internal.patches import untyped
+from bagua_jax.training._per_worker import reductions
+
+
+def of_step(step: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a copy of a worker's step, in which any model runs.
+
+    Without types, ``jax.grad`` does not add up the workers' gradients. So a step that
+    may rely on that sum keeps JAX's error, or is refused.
+    """
+
+    def require_own_gradients(jaxpr: Any, error: Exception | None) -> None:
+        equations = list(forms.all_equations(jaxpr))
+        has_loss = any(forms.label(eqn) in reductions.LOSSES for eqn in equations)
+        has_backward = any(forms.is_backward(eqn, False) for eqn in equations)
+        if has_backward and not has_loss and not in_optax.has_algorithm(jaxpr):
+            axes = replication.manual_axes()
+            cure = (
+                "Take the gradient with bagua_jax.value_and_grad(loss_fn, "
+                f"{axes[0] if len(axes) == 1 else axes!r}), which runs any model, and "
+                "average it with an algorithm, such as gradient_allreduce."
+            )
+            if error is not None:
+                error.add_note(cure)
+                raise error
+            raise ValueError(
+                "The step differentiates a kernel whose result JAX takes for equal on "
+                f"all workers, so jax.grad would be wrong. {cure}"
+            )
+
+    return lambda *args: call(step, args, require_own_gradients)[0]
+
+
+def call(
+    function: Callable[..., Any],
+    args: tuple,
+    check: Callable[[Any, Exception | None], None] = lambda jaxpr, error: None,
+) -> tuple[Any, bool]:
+    """Call a function in which any model runs.
+
+    Args:
+        function: takes and returns trees.
+        args: its arguments.
+        check: gets the jaxpr without types if that is needed, and JAX's error if any.
+
+    Returns:
+        Its result, and whether it was traced without types. Derivatives inside of it
+        are then those of ``jax.vmap``, and none can be taken from outside.
+    """
+    axes = replication.manual_axes()
+    is_eager = jax.config.values["jax_disable_jit"]
+    if not axes or not replication.is_typed(axes) or is_eager:
+        return function(*args), False
+    refusal = None
+    try:
+        typed = _Traced(lambda: function(*args))
+    except (TypeError, ValueError) as error:
+        if not replication.is_about_types(error):
+            raise
+        refusal = error
+    else:
+        untyping = differing.untyping_kernels(typed.jaxpr)
+        if not untyping:
+            return typed.run(), False
+        if not any(untyping):  # no derivative has relied on their types
+            return typed.run(differing.read(typed.jaxpr).outputs, axes), False
+
+    def without_types() -> Any:
+        own = jax.tree.map(_without_type, args)
+        with untyped.types_off(), replication.inferring_types():
+            return function(*own)
+
+    traced = _Traced(without_types)
+    found = differing.read(traced.jaxpr, has_types=False)
+    if refusal is not None and found.may_deadlock:
+        raise refusal
+    for message in found.refusals[:1]:
+        raise ValueError(message)
+    check(traced.jaxpr, refusal)
+    return traced.run(found.outputs, axes), True
+
+
+def _without_type(x: Any) -> Any:
+    return untyped.retype(x, frozenset()) if isinstance(x, jax.Array) else x
+
+
+class _Traced:
+    """A function without arguments, whose equations are copied when it is run."""
+
+    def __init__(self, function: Callable[[], Any]):
+        @functools.partial(jax.jit, inline=forms.INLINE)
+        def worker() -> list[Any]:
+            leaves, self._structure = jax.tree.flatten(function())
+            self._others = {
+                k: x for k, x in enumerate(leaves) if not isinstance(x, Tracer)
+            }
+            return [x for x in leaves if isinstance(x, Tracer)]
+
+        self._jitted = worker
+        self.jaxpr = worker.trace().jaxpr.jaxpr
+
+    def run(
+        self, varying: list[differing.Axes] | None = None, axes: tuple[str, ...] = ()
+    ) -> Any:
+        """Return its result; the arrays also vary over ``axes`` as in ``varying``."""
+        arrays = self._jitted()
+        if varying is not None:
+            wanted = (x.intersection(axes) for x in varying)
+            arrays = list(map(_with_type, arrays, wanted))
+        rest = iter(arrays)
+        places = range(self._structure.num_leaves)
+        leaves = [self._others[k] if k in self._others else next(rest) for k in places]
+        return self._structure.unflatten(leaves)
+
+
+def _with_type(x: jax.Array, axes: differing.Axes) -> jax.Array:
+    return untyped.retype(x, axes | replication.varying_axes(x))

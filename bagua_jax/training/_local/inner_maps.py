@@ -1,8 +1,10 @@
 """Run a ``shard_map`` of the step inside one worker.
 
-The step's ``shard_map`` may name mesh axes that a worker does not have, such as the
-workers' own axis. Each of them becomes a ``vmap`` of the same size, so the body sees
-the same shapes, and its collectives stay inside the worker.
+If it divides the rows among the workers, each runs its own shard once; see
+:mod:`._rows.shards`. Any other mesh axis that a worker does not have becomes a ``vmap``
+of the same size, so the body sees the same shapes, and its collectives stay inside the
+worker. That also serves weights that are sharded over the workers. Their ``vmap`` does
+not map the rows, so a layer still runs once.
 """
 
 import functools
@@ -18,6 +20,8 @@ from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.primitives import collectives
 from bagua_jax.training._local.arrays import placing
 from bagua_jax.training._per_worker import simulating
+from bagua_jax.training._rows import shards
+from bagua_jax.training._rows.shards import OwnShard
 
 _GATHERS = ("all_gather", "all_gather_invariant")
 _Cut = tuple[int, int] | None  # the dimension and the blocks for `placing.split`
@@ -65,6 +69,21 @@ def run(
     axes = [axis for axis in sizes if axis in form.axes]
     kept = {a for a in axes if a in here.auto_axes and here.shape[a] == sizes[a]}
     specs = [*form.in_specs, *form.out_specs]
+    if own := form.own:
+        others = [axis for axis in axes if axis not in own.sizes]
+        both = zip(specs, own.is_own, strict=True)
+        specs = [
+            placing.only(spec, others) if is_own else spec for spec, is_own in both
+        ]
+        divided = zip(
+            shards.divided_dimensions(form, own.sizes), own.is_own, strict=True
+        )
+        if (
+            own.only_adds
+            and own.has_own_index
+            and all(x or d is None for d, x in divided)
+        ):
+            axes = others
     specs, vmaps = [placing.only(spec, axes) for spec in specs], {}
     is_free = _rows_may_be_reordered(form.body.jaxpr, specs, sizes)
     for axis in [axis for axis in axes if axis not in kept]:
@@ -126,6 +145,27 @@ def _rows_may_be_reordered(
             if group & axes and not is_harmless:
                 return False
     return True
+
+
+def among_equals(
+    eqn: Any, xs: list, own: OwnShard, index: jax.Array, vmaps: Mapping[str, str]
+) -> list | None:
+    """Run a collective over the workers' axes, as if all shards were this worker's."""
+    name = eqn.primitive.name
+    axes = forms.axes_of(eqn)
+    if name == "axis_index" and own.has_own_index:
+        places = jnp.unravel_index(index, tuple(own.sizes.values()))
+        return [dict(zip(own.sizes, places, strict=True))[axes[0]].astype(jnp.int32)]
+    if name in kinds.RETYPINGS or not vmaps.keys().isdisjoint(own.sizes):
+        return collective(eqn, xs, vmaps)
+    if name in kinds.PSUMS and own.counts_all:
+        count = math.prod(own.sizes.get(axis, 1) for axis in axes)
+        xs = [count * jnp.asarray(x) for x in xs]
+    others = tuple(axis for axis in axes if axis not in own.sizes)
+    if not others:
+        return xs
+    rest = eqn.replace(params=eqn.params | {"axes": others})
+    return collective(rest, xs, vmaps) or [rest.primitive.bind(*xs, **rest.params)]
 
 
 def collective(eqn: Any, xs: list, vmaps: Mapping[str, str]) -> list | None:

@@ -1,7 +1,7 @@
 """The compiled program: each worker's step, then the algorithm."""
 
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import jax
@@ -45,10 +45,14 @@ class Program:
         found: marks.Found,
         trace_whole: Callable[[], Any] | None,
         *,
+        own_outputs: Collection[int],
         donate: bool,
         undoes: bool,
     ):
-        """With ``trace_whole``, other outputs get their shapes in the global step."""
+        """With ``trace_whole``, other outputs get their shapes in the global step.
+
+        But ``own_outputs`` keep their worker axis: no mean of them is the batch's.
+        """
         self.inputs, self.result = inputs, traced.result
         self.shardings = [layout.on_home(placing.spec_of(x)) for x in inputs]
         self.forks = flow.forks
@@ -61,12 +65,14 @@ class Program:
                 types = whole.out_avals
             else:
                 _require_no_rows(types[size:], found.outputs[size:], inputs)
-            self._shapes = [x.shape for x in types[size:]]
+            self._shapes = [
+                None if k in own_outputs else x.shape for k, x in enumerate(types)
+            ][size:]
         others = [*zip(traced.jaxpr.out_avals, _differs(found.outputs), strict=True)]
         self.stacked_shapes = [
             (layout.workers.shape[0], *x.shape)
-            for x, differs in others[len(layout.stacked) :]
-            if differs and trace_whole is None
+            for k, (x, differs) in [*enumerate(others)][len(layout.stacked) :]
+            if differs and (trace_whole is None or k in own_outputs)
         ]
         home = None if layout.home is layout.workers.mesh else layout.home
         self.jitted = self._jit(donate, home, exchanges=True)
@@ -109,14 +115,15 @@ class Program:
         workers = layout.workers
         first = len(layout.stacked)
         others = slice(first, first + len(self.result.others.names()))
-        has_rows = self._shapes is None and workers.shape[0] > 1
-        rows = P(workers.axes[0]) if has_rows else P()
+        rows = P(workers.axes[0]) if workers.shape[0] > 1 else P()
         types = self._jaxpr.out_avals[others]
+        shapes = self._shapes or [None] * len(types)
+        differing = _differs(self._found.outputs[others])
         return [
-            None if x.shape else layout.on_home(rows if differs else P())
-            for x, differs in zip(
-                types, _differs(self._found.outputs[others]), strict=True
-            )
+            None
+            if x.shape
+            else layout.on_home(rows if differs and shape is None else P())
+            for x, differs, shape in zip(types, differing, shapes, strict=False)
         ]
 
     def _run(
@@ -141,7 +148,7 @@ class Program:
             blocks = next((x.cut[1] for x in self.inputs if x.cut), 1)
             differs = _differs(self._found.outputs[size:])
             others = [
-                _combined(x, shape, blocks) if yes else x
+                _combined(x, shape, blocks) if yes and shape is not None else x
                 for x, yes, shape in zip(others, differs, self._shapes, strict=False)
             ]
         return Arrays(new, state, remainder), others, failed

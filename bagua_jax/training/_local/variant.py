@@ -16,6 +16,7 @@ from bagua_jax.training._local import trained
 from bagua_jax.training._local.analysis import (
     batches,
     marks,
+    noise,
     own_rows,
     ties,
     tracing,
@@ -149,7 +150,8 @@ class Variant:
         form = signature.form
         inputs = settings.divide(signature)
         try:
-            tracing.trace_own_rows(settings.train_step, ordinary, form, inputs)
+            step = settings.train_step
+            tracing.trace_any_rows(step, ordinary, form, inputs, settings.written_for)
         except (AttributeError, TypeError, ValueError) as error:
             return str(error).partition("\n")[0]
         return ""
@@ -190,11 +192,11 @@ class Variant:
         if settings.written_for == "pmap":
             n = settings.workers.shape[0]
             own_rows.require_one_copy(step, given, form, inputs, n)
-        traced, ordinary = tracing.trace_own_rows(step, given, form, inputs)
-        traced, whole, find_totals = own_rows.find(
-            traced,
-            inputs,
+        (traced, whole, find_totals, own_outputs), ordinary = own_rows.find(
+            step,
+            given,
             form,
+            inputs,
             settings.workers,
             written_for=settings.written_for,
             batch_axes=settings.batch_axes,
@@ -204,9 +206,12 @@ class Variant:
         if earlier_ties:
             tied = ties.of_both(earlier_ties, tied, params.indices)
         weights = {*itertools.chain(params.indices, *tied.copies)}
+        if settings.noise == "own":
+            traced = traced._replace(jaxpr=noise.made_equal(traced.jaxpr, weights))
 
         def read(form: trees.Form) -> trained.Reading:
-            other, _ = tracing.trace_own_rows(step, ordinary, form, inputs)
+            way = settings.written_for
+            other, _ = tracing.trace_any_rows(step, ordinary, form, inputs, way)
             return trained.Reading.of(other.jaxpr, len(names), weights)
 
         reading = trained.Reading.of(traced.jaxpr, len(names), weights)
@@ -261,6 +266,7 @@ class Variant:
             flow,
             found,
             whole if settings.metrics == "mean" else None,
+            own_outputs=own_outputs,
             donate=settings.donate,
             undoes=settings.undoes,
         )

@@ -1,8 +1,8 @@
 """Run a traced step as one worker, on that worker's devices only.
 
 Four things change, and every other equation runs as it was traced: shardings lose the
-workers' axis, a ``shard_map`` runs all its shards inside the worker, random draws fold
-in the worker's index, and :mod:`.workarounds.lookups` divides some gathers. The step is
+workers' axis, a ``shard_map`` runs inside the worker, random draws fold in the worker's
+index, and :mod:`.workarounds.lookups` divides some gathers. The step is
 differentiated already, so nothing here needs a rule for derivatives.
 """
 
@@ -16,8 +16,8 @@ import numpy as np
 from jax import lax
 from jax.sharding import NamedSharding
 
-from bagua_jax._internal import jaxprs, mesh_axes
-from bagua_jax._internal.jaxprs import forms, kinds
+from bagua_jax._internal import jaxprs, mesh_axes, replication
+from bagua_jax._internal.jaxprs import draws, forms, kinds
 from bagua_jax._internal.workarounds import lookups
 from bagua_jax.training._local import inner_maps
 from bagua_jax.training._local.analysis.marks import Flow
@@ -25,6 +25,7 @@ from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.checks import forks
 from bagua_jax.training._local.endings import NO_TAPE, Tape
 from bagua_jax.training._per_worker import meshes
+from bagua_jax.training._rows.shards import OwnShard
 
 _ON_TAPE = kinds.ELEMENTWISE | {"broadcast_in_dim"}
 
@@ -37,6 +38,7 @@ class Worker:
     index: jax.Array  # [] int32
     # Inside a shard_map of the step: the name of the vmap that replaces a mesh axis.
     vmaps: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    own: OwnShard | None = None  # inside a shard_map over the workers
     tape: Tape = NO_TAPE  # gets the operations outside of loops and branches
 
     def run(self, closed: Any, args: Sequence[Any], marks: Sequence[int]) -> list:
@@ -67,9 +69,14 @@ class Worker:
             return list(map(self._constrain, xs, params["devices"]))
         if isinstance(form := forms.nested(eqn), forms.Known):
             return self._nested(form, xs, marks)
-        if (outputs := inner_maps.collective(eqn, xs, self.vmaps)) is not None:
+        if self.own and not self.own.sizes.keys().isdisjoint(forms.axes_of(eqn)):
+            outputs = inner_maps.among_equals(eqn, xs, self.own, self.index, self.vmaps)
+        else:
+            outputs = inner_maps.collective(eqn, xs, self.vmaps)
+        if outputs is not None:
             return outputs
-        if forms.is_draw(eqn) and self.flow.is_own_draw(marks[0]):
+        is_noise = forms.is_draw(eqn) and not draws.is_kept(eqn)
+        if is_noise and self.flow.is_own_draw(marks[0]):
             xs = [self._own_keys(xs[0]), *xs[1:]]
         for key in ("sharding", "out_sharding"):  # of a mesh with explicit axes
             if _is_on_mesh(params.get(key)):
@@ -90,7 +97,7 @@ class Worker:
     def _own_keys(self, keys: jax.Array) -> jax.Array:
         if keys.ndim:
             return jax.vmap(self._own_keys)(keys)
-        return jax.random.fold_in(keys, self.index)
+        return replication.key_of(keys, self.index)
 
     def _nested(self, form: forms.Known, xs: list, marks: Sequence[int]) -> list:
         is_inlined = isinstance(form, forms.Call)
@@ -104,7 +111,8 @@ class Worker:
             return outputs
 
         def run_shard(index, vmaps, xs):
-            inside = Worker(self.flow, index, {**self.vmaps, **vmaps})
+            own = getattr(form, "own", None) or self.own
+            inside = Worker(self.flow, index, {**self.vmaps, **vmaps}, own)
             return inside.run(form.bodies[0], xs, marks)
 
         match form:

@@ -63,6 +63,7 @@ class Fact(NamedTuple):
         is_listed: whether it is a constant with several entries, such as ``[1, -1]``.
         is_zero: whether it is the integer 0, from which a loop may count.
         is_false: whether it is the test for a negative index, of one that is not.
+        is_statistic: whether it is a sum or an extreme of one part of the batch.
         running: see :class:`Running`.
         partial: if it is a sum or an extreme of one shard's rows, the mesh axes over
             which it has yet to be reduced.
@@ -80,6 +81,7 @@ class Fact(NamedTuple):
     is_listed: bool = False
     is_zero: bool = False
     is_false: bool = False
+    is_statistic: bool = False
     running: Running | None = None
     partial: frozenset[str] = frozenset()
     problem: Problem | None = None
@@ -107,12 +109,16 @@ class Role(NamedTuple):
             such as an index, or the divisor of ``arange(rows) / rows``.
         shifts: those of them that the number of rows has scaled, and that it adds to
             a place.
+        sums: of a kernel, the results that are sums over rows.
+        is_on_copies: whether the plain step's operation runs, on n copies of the rows.
     """
 
     action: Action = Action.APART
     terms: tuple[int, ...] = ()
     as_written: tuple[int, ...] = ()
     shifts: tuple[int, ...] = ()
+    sums: tuple[int, ...] = ()
+    is_on_copies: bool = False
 
 
 NO_ROLE = Role()

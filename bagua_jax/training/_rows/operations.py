@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from fractions import Fraction
 from typing import Any, NamedTuple
 
-from jax.extend.core import Literal
-
 from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._exchange import dimensions
 from bagua_jax.training._exchange.dimensions import shape_of
@@ -27,7 +25,16 @@ from bagua_jax.training._rows.orders import BY_PLACE
 PAIRED = "pairs each row with the other rows"
 _REDUCED = "reduces the rows, and is no sum, maximum or minimum"
 GROUPED = "treats parts of the batch differently, or pairs their rows"
-_OF_SHARD = "uses a sum over one shard's rows before the shards have added it up"
+OF_SHARD = "uses a sum over one shard's rows before the shards have added it up"
+PLACED = "treats rows differently by their place in the batch"
+REGROUPED = (
+    "applies a statistic of a group of rows to these rows, but a worker's groups would "
+    "be smaller"
+)
+_PADDED = "pads the rows to a length that is no multiple of their number"
+DEPEND_ON_SIZES = orders.BUILT_IN, REGROUPED, _PADDED
+"""The reasons that may lie in the two traces, and not in the step."""
+
 _AXES = "axes", "axis", "dimension", "dimensions"  # names of parameters
 _ALONG_AN_AXIS = kinds.REDUCTIONS | kinds.CUMULATIVE | {"rev", "sort", "top_k"}
 _CUTS = "slice", "split", "concatenate", "pad", "tile"
@@ -37,7 +44,7 @@ _IN_LOOPS = kinds.COPIES | {"add_any", "broadcast_in_dim", "gather", *_WINDOWS}
 _LINEAR = kinds.MOVES | kinds.SIGNED_SUMS | kinds.SCATTERED_SUMS
 _LINEAR |= {"reduce_sum", "select_n"}
 _COMPLETING = kinds.PSUMS | {"pmax", "pmin", "reduce_scatter", "all_gather"}
-_EQUINOX_TESTS = "unvmap_all", "unvmap_any", "unvmap_max"  # as in its error_if
+EQUINOX_TESTS = "unvmap_all", "unvmap_any", "unvmap_max"  # as in its error_if
 _BETWEEN_SHARDS = "ppermute", "all_to_all"
 
 
@@ -48,11 +55,17 @@ class Context(NamedTuple):
         n: the ratio of the rows in the two traces.
         is_in_loop: whether it is inside of a loop over the rows.
         axes: the mesh axes over which a ``shard_map`` around it divides the rows.
+        is_in_part: whether it is inside of a loop over parts of the batch.
+        is_backward: whether a call or a loop around it is part of a backward pass.
+        follows_copies: whether an earlier kernel runs on copies of the rows.
     """
 
     n: int | Fraction
     is_in_loop: bool = False
     axes: frozenset[str] = frozenset()
+    is_in_part: bool = False
+    is_backward: bool = False
+    follows_copies: bool = False
 
 
 def read(
@@ -91,7 +104,10 @@ def read(
     action = _on_rows(eqn, twin, xs, made, bool(indices), context)
     for k, (x, var) in enumerate(zip(xs, eqn.invars, strict=True)):
         if x.place and k not in indices and not places.is_spread(x, var):
-            raise Meets("treats rows differently by their place in the batch")
+            raise Meets(PLACED)
+    if any(made) and any(x.is_statistic for x in xs):
+        if not forms.is_backward(eqn, context.is_backward):
+            raise Meets(REGROUPED)
     running, terms = None, ()
     if any(x.running for x in xs):
         running, terms = loops.after(eqn, xs)
@@ -103,10 +119,36 @@ def read(
         is_noise = order is not None and order.rows is None
         is_sized = (is_noise or base.is_constant) and any(x.is_sized for x in xs)
         result = base._replace(order=order, group=group, is_sized=is_sized)
+        if not dims and _is_statistic(eqn, twin, xs, group, action, context):
+            result = result._replace(is_statistic=True)
         results.append(_interned(result))
     if action is Action.SUM and name in kinds.SCATTERED_SUMS:
         terms = (2,)
     return results, Role(action, terms, indices)
+
+
+def _is_statistic(
+    eqn: Any,
+    twin: Any,
+    xs: Sequence[Fact],
+    group: int | None,
+    action: Action,
+    context: Context,
+) -> bool:
+    """Return whether a result without rows describes one part of the batch.
+
+    A loop over parts is taken for one over micro-batches, whose layers may have their
+    own statistics. There only a statistic of one number for each row counts, such as
+    that of rewards.
+    """
+    if action is Action.APART:
+        joins_parts = group is None and any(x.group is not None for x in xs)
+        return any(x.is_statistic for x in xs) and not joins_parts
+    if group is not None or not context.is_in_part:
+        return group is not None
+    dims = pairs.row_dimensions(eqn.invars[0], twin.invars[0])
+    shape = shape_of(eqn.invars[0])
+    return bool(dims) and math.prod(shape) == shape[dims[0]]
 
 
 def is_ref(var: Any) -> bool:
@@ -163,7 +205,6 @@ def _on_rows(
     given = list(map(pairs.row_dimensions, eqn.invars, twin.invars))
     if not any(given):
         is_new = name in _MAKE_ROWS or not xs or forms.is_generator(eqn)
-        is_new |= "callback" in name
         if any(made) and not is_new:
             raise Meets("takes as many entries of an array as there are rows")
         return Action.APART
@@ -171,8 +212,6 @@ def _on_rows(
         raise Meets(PAIRED)
     if name in _BETWEEN_SHARDS and context.axes & {*forms.axes_of(eqn)}:
         raise Meets("moves rows between shards")
-    if isinstance(forms.nested(eqn), forms.Unknown) and _may_hide_sums(eqn, twin):
-        raise Meets("reduces or counts the rows in a program that cannot be changed")
     found = {
         along(eqn, k, dim, has_own_index, any(made))
         for k, dims in enumerate(given)
@@ -189,23 +228,6 @@ def _on_rows(
         raise Meets(BY_PLACE)
     orders.of_all([x.order for x in xs if x.order])
     return action
-
-
-def _may_hide_sums(eqn: Any, twin: Any) -> bool:
-    """Return whether an operation inside loses the rows, or has other constants."""
-
-    def numbers(inner: Any) -> list[str]:
-        return [repr(v.val) for v in inner.invars if isinstance(v, Literal)]
-
-    def differ(few: Sequence[Any], more: Sequence[Any]) -> bool:
-        return [*map(shape_of, few)] != [*map(shape_of, more)]
-
-    for a, b in zip(forms.equations_in(eqn), forms.equations_in(twin), strict=False):
-        if a.primitive is not b.primitive or numbers(a) != numbers(b):
-            return True
-        if differ(a.invars, b.invars) and not differ(a.outvars, b.outvars):
-            return True
-    return False
 
 
 def along(
@@ -233,7 +255,7 @@ def along(
         is_any = eqn.outvars[0].aval.dtype == bool
         total = Action.EXTREME if is_any else Action.SUM
         return total if is_summed else Action.APART
-    if name in _EQUINOX_TESTS:
+    if name in EQUINOX_TESTS:
         return Action.EXTREME if not shape_of(eqn.outvars[0]) else Action.APART
     if name == "conv_general_dilated":
         if dim in params["dimension_numbers"][operand][2:]:
@@ -384,17 +406,17 @@ def _cut(eqn: Any, twin: Any, xs: Sequence[Fact], k: int, dim: int) -> Order:
         return orders.joined([(order, 1)] * copies)
     if name == "concatenate" and params["dimension"] == dim:
         lengths = [[shape_of(v)[dim] for v in e.invars] for e in (eqn, twin)]
-        _require_same_shares(*lengths)
+        _require_same_shares(*lengths, _PADDED if xs[-1].is_constant else BY_PLACE)
         parts = [x.order or Order() for x in xs]
         return orders.joined(list(zip(parts, lengths[0], strict=True)))
-    if name == "pad" and any(twin.params["padding_config"][dim]):
+    if name == "pad" and any(any(e.params["padding_config"][dim]) for e in (eqn, twin)):
         lengths = [_padded(e, dim) for e in (eqn, twin)]
-        _require_same_shares(*lengths)
+        _require_same_shares(*lengths, BY_PLACE if lengths[0][0] else _PADDED)
         parts = Order(), order, Order()
         return orders.joined(list(zip(parts, lengths[0], strict=True)))
     if name == "slice" or (name == "split" and params["axis"] == dim):
         lengths = [_parts(e, k, dim) for e in (eqn, twin)]
-        _require_same_shares(*lengths)
+        _require_same_shares(*lengths, BY_PLACE)
         start, size, _ = lengths[0]
         return orders.cut(
             order, Fraction(start, length), Fraction(start + size, length)
@@ -422,9 +444,9 @@ def _parts(eqn: Any, k: int, dim: int) -> list[int]:
     return [int(start), size, int(shape_of(eqn.invars[0])[dim] - start - size)]
 
 
-def _require_same_shares(few: list[int], more: list[int]) -> None:
+def _require_same_shares(few: list[int], more: list[int], reason: str) -> None:
     if any(a * sum(more) != b * sum(few) for a, b in zip(few, more, strict=True)):
-        raise Meets(BY_PLACE)
+        raise Meets(reason)
 
 
 def _group(
@@ -472,5 +494,5 @@ def _partial(
         is_linear |= name in ("mul", "dot_general") and len(at) == 1
         has_rows = action is Action.APART and any(x.order for x in xs)
         if has_rows or not is_linear:
-            raise Meets(_OF_SHARD)
+            raise Meets(OF_SHARD)
     return axes if action is Action.APART else context.axes

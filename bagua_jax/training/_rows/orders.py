@@ -13,6 +13,7 @@ from fractions import Fraction
 from bagua_jax.training._rows.facts import Meets, Order
 
 BY_PLACE = "picks rows by their place in the batch"
+BUILT_IN = "has the size of the whole batch built in, and tears rows apart"
 _DISORDERED = "combines arrays that hold the rows in different orders"
 
 
@@ -89,5 +90,5 @@ def _grouped(order: Order, parts: int) -> Order:
     if order.rows is None:
         return order
     if order.rows <= parts:
-        raise Meets("has the size of the whole batch built in, and tears rows apart")
+        raise Meets(BUILT_IN)
     return Order(rows=order.rows / parts)

@@ -7,14 +7,17 @@ from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
+from jax.core import ShapedArray
 from jax.extend import source_info_util
+from jax.extend.core import ClosedJaxpr  # pyright: ignore[reportPrivateImportUsage]
 
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax._internal.system import own_code
 from bagua_jax.training._exchange.dimensions import shape_of
 
 _POWERS = 1, -1, 2, -2  # of the ratio of the rows, that a constant may have
 _DEEPEST_STACK = 200  # frames
+_ON_COPIES = kinds.OwnPrimitive("on_copies")
 
 
 class Problem(NamedTuple):
@@ -38,14 +41,21 @@ class Problem(NamedTuple):
         """Name the operation, the user's line, and the reason."""
         if not self.equations:
             return f"it {self.reason}"
-        stacks = [
-            source_info_util.summarize(eqn.source_info, _DEEPEST_STACK).splitlines()
-            for eqn in self.equations
-        ]
-        lines = [line for stack in stacks for line in reversed(stack)]
-        own = [x for x in lines if not own_code.is_installed(x.rsplit(":", 2)[0])]
-        place = [self.equations[0].primitive.name, *(own or lines)[:1]]
+        place = filter(
+            None, [self.equations[0].primitive.name, users_line(self.equations)]
+        )
         return f"{' at '.join(place)} {self.reason}"
+
+
+def users_line(equations: Sequence[Any]) -> str:
+    """Return the user's line of an operation, given it and the equations around it."""
+    stacks = [
+        source_info_util.summarize(eqn.source_info, _DEEPEST_STACK).splitlines()
+        for eqn in equations
+    ]
+    lines = [line for stack in stacks for line in reversed(stack)]
+    own = [x for x in lines if not own_code.is_installed(x.rsplit(":", 2)[0])]
+    return "".join((own or lines)[:1])
 
 
 class RowsMeet(Exception):
@@ -73,7 +83,8 @@ def equations(few: Any, more: Any) -> Sequence[tuple[Any, Any]]:
         Unpaired: if their operations, or the ranks of their arrays, differ.
     """
     for a, b in zip(few.eqns, more.eqns, strict=False):
-        is_alike = a.primitive is b.primitive or forms.is_rewritten(a)
+        is_derived = forms.is_rewritten(a) or forms.is_rewritten(b) or is_on_copies(a)
+        is_alike = a.primitive is b.primitive or is_derived
         is_alike &= len(a.invars) == len(b.invars)
         if not is_alike or _kinds(a.outvars) != _kinds(b.outvars):
             raise unpaired(b)
@@ -98,6 +109,8 @@ def known_forms(few: Any, more: Any) -> tuple[forms.Known, forms.Known] | None:
     second: Any = forms.nested(more)
     if type(first) is not type(second) or len(first.bodies) != len(second.bodies):
         raise unpaired(more)
+    if isinstance(first, forms.ShardMap) and first.mesh.shape != second.mesh.shape:
+        raise unpaired(more)
     return first, second
 
 
@@ -107,6 +120,41 @@ def row_dimensions(few: Any, more: Any) -> list[int]:
     if short == long:
         return []
     return [d for d, (a, b) in enumerate(zip(short, long, strict=True)) if a != b]
+
+
+def shapes(eqn: Any) -> list[tuple[int, ...]]:
+    """Return the shapes of an equation's operands, and then those of its results."""
+    return list(map(shape_of, [*eqn.invars, *eqn.outvars]))
+
+
+def resized(aval: Any, shape: tuple[int, ...]) -> Any:
+    """Return a type with another shape, and without axes that may not divide it."""
+    if getattr(aval, "shape", ()) == shape:
+        return aval
+    if hasattr(aval, "inner_aval"):
+        return aval.update(inner_aval=resized(aval.inner_aval, shape))
+    return ShapedArray(shape, aval.dtype, weak_type=aval.weak_type)
+
+
+def body_with(body: forms.Body, eqns: list, consts: list, **ends: list) -> forms.Body:
+    """Return a body with other equations, constants and variables."""
+    held = {"consts": consts} if getattr(body.jaxpr, "consts", None) else {}
+    return forms.Body(body.jaxpr.replace(eqns=eqns, **ends, **held), consts)
+
+
+def closed(body: forms.Body) -> Any:
+    """Return a body as a closed jaxpr."""
+    return ClosedJaxpr(*body)
+
+
+def on_copies(eqn: Any) -> Any:
+    """Mark an equation of a worker: its twin must run, on copies of the rows."""
+    return eqn.replace(primitive=_ON_COPIES, params={})
+
+
+def is_on_copies(eqn: Any) -> bool:
+    """Return whether an equation comes from :func:`on_copies`."""
+    return eqn.primitive is _ON_COPIES
 
 
 def is_integers(x: Any) -> bool:

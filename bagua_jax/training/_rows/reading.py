@@ -1,7 +1,7 @@
 """Walk through two traces of a program, and find what it does with its rows.
 
-A problem travels with the values, and is raised only if it reaches a result. So an
-operation that nothing reads, or that only feeds a debugging print, is no fault.
+A problem travels with the values, and is raised only if it reaches a result that must
+be lawful. So an operation that only feeds a log or a debugging print is no fault.
 """
 
 import dataclasses
@@ -15,7 +15,15 @@ from jax.extend.core import Literal
 
 from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._exchange.dimensions import shape_of
-from bagua_jax.training._rows import loops, operations, orders, pairs, places
+from bagua_jax.training._rows import (
+    kernels,
+    loops,
+    operations,
+    orders,
+    pairs,
+    places,
+    shards,
+)
 from bagua_jax.training._rows.facts import (
     CONSTANT,
     NO_ROLE,
@@ -44,6 +52,7 @@ class Reading:
         roles: the role of each equation.
         inner: for the index of an equation with bodies, their readings.
         counters: for the index of a loop over rows, the carries that count its steps.
+        facts: what is known of each variable of ``few``.
         outputs: what is known of its results.
         first: the first problem in it, even if that reaches no result.
     """
@@ -54,12 +63,26 @@ class Reading:
     roles: list[Role] = dataclasses.field(default_factory=list)
     inner: dict[int, list["Reading"]] = dataclasses.field(default_factory=dict)
     counters: dict[int, list[int]] = dataclasses.field(default_factory=dict)
+    facts: dict[Any, Fact] = dataclasses.field(default_factory=dict)
     outputs: list[Fact] = dataclasses.field(default_factory=list)
     first: Problem | None = None
 
-    def require_lawful(self) -> None:
-        """Raise :class:`RowsMeet` if rows have met on the way to a result."""
-        for x, var in zip(self.outputs, self.few.jaxpr.outvars, strict=True):
+    def unlawful_outputs(self) -> set[int]:
+        """Return the results that :meth:`require_lawful` would refuse."""
+        both = enumerate(zip(self.outputs, self.few.jaxpr.outvars, strict=True))
+        return {
+            k
+            for k, (x, var) in both
+            if x.problem or (x.place and not places.is_spread(x, var))
+        }
+
+    def have_met(self, eqn: Any) -> bool:
+        """Return whether rows have met on the way to all results of an equation."""
+        return bool(eqn.outvars) and all(self.facts[x].problem for x in eqn.outvars)
+
+    def require_lawful(self, count: int | None = None) -> None:
+        """Raise :class:`RowsMeet` if rows have met on the way to the first results."""
+        for x, var in zip(self.outputs[:count], self.few.jaxpr.outvars, strict=False):
             if x.problem:
                 # Under jax.grad the loss is not used, but it has the user's line.
                 scopes = [str(e.source_info.name_stack) for e in x.problem.equations]
@@ -70,7 +93,7 @@ class Reading:
 
 
 def read(few: Any, more: Any, n: int | Fraction) -> Reading:
-    """Read two closed jaxprs, of which the second has n times the rows.
+    """Read two closed jaxprs or bodies, of which the second has n times the rows.
 
     Raises:
         Unpaired: if they differ in more than their lengths and their constants.
@@ -90,6 +113,7 @@ class _Reader:
 
     def __init__(self) -> None:
         self._known: dict[tuple, Reading] = {}
+        self._has_copies = False
 
     def body(
         self, few: forms.Body, more: forms.Body, xs: Sequence[Fact], context: Context
@@ -106,7 +130,8 @@ class _Reader:
         both = few.consts, more.consts, few.jaxpr.constvars, more.jaxpr.constvars
         constants = [_constant(*x, context.n) for x in zip(*both, strict=True)]
         reading = Reading(few, more, constants)
-        known = dict(zip(few.jaxpr.constvars, constants, strict=True))
+        known = reading.facts
+        known.update(zip(few.jaxpr.constvars, constants, strict=True))
         known.update(zip(few.jaxpr.invars, xs, strict=True))
 
         def fact(a: Any, b: Any) -> Fact:
@@ -120,11 +145,19 @@ class _Reader:
             try:
                 operands = list(map(fact, eqn.invars, twin.invars))
                 role = NO_ROLE
-                if both := pairs.known_forms(eqn, twin):
-                    results = self._nested(reading, k, both, operands, context)
+                if shards.of(eqn) or shards.of(twin) or pairs.is_on_copies(eqn):
+                    results, role = _operation(kernels, eqn, twin, operands, context)
+                elif both := pairs.known_forms(eqn, twin):
+                    is_backward = forms.is_backward(eqn, context.is_backward)
+                    inside = context._replace(is_backward=is_backward)
+                    results = self._nested(reading, k, both, operands, inside)
                     results = [_seen_from(eqn, x, operands) for x in results]
+                elif kernels.is_kernel(eqn):
+                    here = context._replace(follows_copies=self._has_copies)
+                    results, role = _operation(kernels, eqn, twin, operands, here)
+                    self._has_copies |= role.is_on_copies
                 else:
-                    results, role = _operation(eqn, twin, operands, context)
+                    results, role = _operation(operations, eqn, twin, operands, context)
             except RowsMeet as error:
                 raise type(error)(error.problem.inside(eqn)) from None
             reading.roles.append(role)
@@ -160,7 +193,7 @@ class _Reader:
                 reading.counters[k] = loops.counters(form, xs)
                 return _over_rows(both, eqn, twin, xs, run, context)
             case forms.Scan():
-                return _scan(form, eqn, xs, run)
+                return _scan(form, eqn, xs, run, context)
             case forms.While():
                 of_test, of_body, carry = form.split(xs)
                 while True:
@@ -210,8 +243,9 @@ def _failed(reason: str) -> Fact:
 
 
 def _operation(
-    eqn: Any, twin: Any, xs: list[Fact], context: Context
+    rules: Any, eqn: Any, twin: Any, xs: list[Fact], context: Context
 ) -> tuple[list[Fact], Role]:
+    """Read an equation without bodies; ``rules`` is the module that knows it."""
     name = eqn.primitive.name
     if name == "select_n" and xs[0].is_false:
         has_place = xs[1].place is not None
@@ -225,7 +259,7 @@ def _operation(
     problem = min(problems, key=lambda x: x.number, default=None)
     if problem is None:
         try:
-            return operations.read(eqn, twin, xs, context)
+            return rules.read(eqn, twin, xs, context)
         except Meets as error:
             problem = Problem(str(error), (eqn,), next(_NUMBERS))
     elif not problem.equations:  # that of a constant, or of a loop's input
@@ -295,15 +329,18 @@ def _are_weights(x: Fact, var: Any) -> bool:
     return x.is_listed and x.order is None and places.is_float(var)
 
 
-def _scan(form: forms.Scan, eqn: Any, xs: list[Fact], run: Any) -> list[Fact]:
+def _scan(
+    form: forms.Scan, eqn: Any, xs: list[Fact], run: Any, context: Context
+) -> list[Fact]:
     """Read a loop whose length does not depend on the rows."""
     consts, carry, scanned = form.split(xs)
     is_of_groups = any(x.group == 0 for x in scanned)
+    inside = context._replace(is_in_part=context.is_in_part or is_of_groups)
     counters = loops.counters(form, xs)
     for k in counters:
         carry[k] = CONSTANT._replace(stride=1, steps=form.length)
     while True:
-        (results,) = run(consts + carry + list(map(_sliced, scanned)))
+        (results,) = run(consts + carry + list(map(_sliced, scanned)), inside)
         new = [
             old if k in counters else _either(old, results[k])
             for k, old in enumerate(carry)

@@ -4,7 +4,8 @@ The factors are applied as late as possible. Each value has a *pending factor*: 
 law's value is that factor times the computed one. A mean divides a sum with the factor
 n by a constant with the factor n, so a step that takes only means stays as it was
 traced. Any other factor is applied before the first operation that is not linear, which
-XLA fuses with it.
+XLA fuses with it. A float with a narrow range gets no pending factor, except as the
+result of a sum, because it could overflow or vanish where the plain step's does not.
 """
 
 import functools
@@ -21,7 +22,8 @@ from jax.core import ShapedArray
 from jax.extend.core import Literal, Var
 
 from bagua_jax._internal.jaxprs import forms, kinds
-from bagua_jax.training._rows import pairs
+from bagua_jax.training._exchange.dimensions import shape_of
+from bagua_jax.training._rows import pairs, places, shards
 from bagua_jax.training._rows.facts import Action, Fact, Role
 from bagua_jax.training._rows.pairs import Problem, RowsMeet
 from bagua_jax.training._rows.reading import Reading
@@ -102,6 +104,7 @@ class _Writer:
         self._eqns: list[Any] = []
         self._values: dict[Any, _Value] = {}
         self._products: dict[tuple, Any] = {}  # by a variable and its factor
+        self._written: dict[Any, Any] = {}  # see `_as_written`
 
     def run(self, given: Sequence[Factor], wanted: Sequence[Factor]) -> Scaled:
         few, more = self._reading.few, self._reading.more
@@ -116,10 +119,21 @@ class _Writer:
             self._values[var] = _Value(var, factor)
         for k, (eqn, twin) in enumerate(zip(jaxpr.eqns, more.jaxpr.eqns, strict=True)):
             xs = list(map(self._value, eqn.invars, twin.invars))
-            if k in self._reading.inner:
+            role = self._reading.roles[k]
+            factors: list[Factor] = [1] * len(eqn.outvars)
+            if role.is_on_copies or pairs.is_on_copies(eqn):
+                self._on_copies(eqn, twin, xs)
+            elif shards.of(eqn):
+                self._emit(eqn, xs, [1] * len(xs))
+            elif self._reading.have_met(eqn) and not forms.is_rewritten(eqn):
+                xs = [_Value(self._as_written(x)) for x in eqn.invars]
+                self._emit(eqn, xs, [1] * len(xs))
+            elif k in self._reading.inner:
                 factors = self._nested(k, eqn, xs)
             else:
-                factors = self._operation(eqn, twin, xs, self._reading.roles[k])
+                factors = self._operation(eqn, twin, xs, role)
+            if self._reading.first is not None:
+                self._keep_as_written(eqn)
             self._values.update(
                 (v, _Value(v, x)) for v, x in zip(eqn.outvars, factors, strict=True)
             )
@@ -132,8 +146,53 @@ class _Writer:
         is_same = _are_same(self._eqns, jaxpr.eqns) and _are_same(consts, few.consts)
         if is_same and _are_same(outvars, jaxpr.outvars):
             return Scaled(few, factors)
-        new = jaxpr.replace(eqns=self._eqns, outvars=outvars)
-        return Scaled(forms.Body(new, consts), factors)
+        return Scaled(
+            pairs.body_with(few, self._eqns, consts, outvars=outvars), factors
+        )
+
+    def _as_written(self, atom: Any) -> Any:
+        """Return an operand of an operation in which rows meet, or have met.
+
+        Its result is the worker's own, such as the median of its losses. So a count or
+        an index is that of the worker's rows, and other numbers are those of the law.
+        """
+        if isinstance(atom, Literal):
+            return atom
+        if self._is_count(atom):
+            return self._written.get(atom, atom)
+        return self._with_factor(self._values[atom], 1)
+
+    def _is_count(self, var: Any) -> bool:
+        is_small = not shape_of(var) or not places.is_float(var)
+        return is_small and self._reading.facts[var].order is None
+
+    def _keep_as_written(self, eqn: Any) -> None:
+        """Compute a count again without the law; XLA drops it unless it is read."""
+        variables = [x for x in (*eqn.invars, *eqn.outvars) if isinstance(x, Var)]
+        is_derived = forms.is_rewritten(eqn) or pairs.is_on_copies(eqn)
+        if is_derived or eqn.effects or not all(map(self._is_count, variables)):
+            return
+        if self._eqns[-1] is not eqn or not self._written.keys().isdisjoint(variables):
+            results = [Var(x.aval) for x in eqn.outvars]
+            operands = list(map(self._as_written, eqn.invars))
+            self._eqns.append(eqn.replace(invars=operands, outvars=results))
+            self._written.update(zip(eqn.outvars, results, strict=True))
+
+    def _on_copies(self, eqn: Any, twin: Any, xs: list[_Value]) -> None:
+        """Run the plain step's equation on copies of the rows, and keep one copy."""
+        operands = []
+        for x, like in zip(xs, twin.invars, strict=True):
+            atom = self._with_factor(x, 1, eqn)
+            if shape_of(atom) != shape_of(like):
+                self._eqns.append(_resizing(atom, Var(like.aval)))
+                atom = self._eqns[-1].outvars[0]
+            operands.append(atom)
+        both = list(zip(eqn.outvars, twin.outvars, strict=True))
+        results = [a if shape_of(a) == shape_of(b) else Var(b.aval) for a, b in both]
+        self._eqns.append(twin.replace(invars=operands, outvars=results))
+        for whole, own in zip(results, eqn.outvars, strict=True):
+            if whole is not own:
+                self._eqns.append(_resizing(whole, own))
 
     def _constant(self, own: Any, whole: Any, fact: Fact) -> tuple[Any, Factor]:
         """Return the constant to compute with, and its pending factor."""
@@ -201,6 +260,8 @@ class _Writer:
         needed, factors = _rule(eqn, [x.factor for x in xs])
         if role.action is Action.SUM and not role.terms:
             factors = [_product([x, n]) for x in factors]
+        if role.sums:
+            factors = [n if k in role.sums else x for k, x in enumerate(factors)]
         self._emit(eqn, xs, needed, **_whole_parameters(eqn, twin))
         return factors
 
@@ -269,6 +330,8 @@ def _rule(eqn: Any, given: list[Factor]) -> tuple[list[Factor], list[Factor]]:
     name, count = eqn.primitive.name, len(eqn.outvars)
     if all(x == 1 for x in given):
         return given, [1] * count
+    if _has_narrow_range(eqn):
+        return [1] * len(given), [1] * count
     if kinds.is_identity(eqn) or name in kinds.RETYPINGS | kinds.PSUMS:
         return given, given
     if name in _PRODUCTS:
@@ -281,6 +344,14 @@ def _rule(eqn: Any, given: list[Factor]) -> tuple[list[Factor], list[Factor]]:
     factor = _common(given[_SCALED_BY[name]])
     needed[_SCALED_BY[name]] = [factor] * len(given[_SCALED_BY[name]])
     return needed, [1 if name in kinds.COMPARISONS else factor] * count
+
+
+def _has_narrow_range(eqn: Any) -> bool:
+    """Return whether a result has fewer bits of exponent than float32."""
+    wide = jnp.finfo(jnp.float32).nexp
+    floats = [x.aval.dtype for x in eqn.outvars if places.is_float(x)]
+    bits = [eqn.params.get("exponent_bits", wide), *(jnp.finfo(x).nexp for x in floats)]
+    return min(bits) < wide
 
 
 def _keeps_multiples(eqn: Any) -> bool:
@@ -319,6 +390,23 @@ def _arithmetic(is_product: bool) -> Any:
     """Return the equation of a product or a quotient, as this JAX writes it."""
     scalar = jax.ShapeDtypeStruct((), jnp.float32)
     return jax.make_jaxpr(lax.mul if is_product else lax.div)(scalar, scalar).eqns[0]
+
+
+def _resizing(old: Any, new: Any) -> Any:
+    """Return an equation that repeats or cuts an array, to the shape of another."""
+    call = _resizer(shape_of(old), old.aval.dtype, shape_of(new))
+    return call.replace(invars=[old], outvars=[new])
+
+
+@functools.lru_cache
+def _resizer(old: tuple[int, ...], dtype: Any, new: tuple[int, ...]) -> Any:
+    def copies_of_rows(x: jax.Array) -> jax.Array:
+        for d, length in enumerate(new):
+            x = lax.concatenate([x] * math.ceil(length / max(old[d], 1)) or [x], d)
+        return lax.slice(x, [0] * len(new), new)
+
+    traced = jax.make_jaxpr(jax.jit(copies_of_rows))(jax.ShapeDtypeStruct(old, dtype))
+    return traced.eqns[0]
 
 
 def _is_inexact(var: Any) -> bool:

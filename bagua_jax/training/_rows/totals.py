@@ -1,10 +1,12 @@
 """Find the sums and extremes over rows, even in a program whose rows also meet."""
 
 import dataclasses
+from collections.abc import Sequence
 from typing import Any
 
 from jax.extend.core import Literal
 
+from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax.training._exchange.dimensions import shape_of
 from bagua_jax.training._rows import operations, pairs
@@ -57,6 +59,66 @@ def _add(found: Totals, few: Any, more: Any) -> None:
         for k, dims in enumerate(map(pairs.row_dimensions, eqn.invars, twin.invars)):
             for dim in dims:
                 _note(found, eqn, k, dim, keeps_rows)
+
+
+def uncancelled(few: Any, more: Any) -> list[str]:
+    """Name the sums over rows that are no part of a mean, and their fixed divisors.
+
+    These are what changes if a step gets fewer rows. Backward passes are left out,
+    because their sums only follow from the others.
+
+    Args:
+        few: an open jaxpr.
+        more: the same with more rows.
+
+    Raises:
+        Unpaired: if they differ in more than their lengths and their constants.
+    """
+    found = of_traces(few, more)
+    lines: dict[tuple[int, ...], str] = {}  # by the path of a sum or a division
+    cancelled: set[Any] = set()
+    divisors: dict[tuple[int, ...], frozenset] = {}
+
+    # A mark has the paths of the sums that a value grows with, and 1 or -1 if it grows
+    # or shrinks with the number of rows.
+    def union(marks: Sequence[frozenset]) -> frozenset:
+        return frozenset().union(*marks)
+
+    def run(
+        body: forms.Body, inputs: list[frozenset], around: tuple
+    ) -> list[frozenset]:
+        def equation(eqn: Any, marks: list[frozenset]) -> Sequence[frozenset]:
+            sizes = (found.sizes.get(id(x)) for x in eqn.invars)
+            marks = [x | {size} - {None} for x, size in zip(marks, sizes, strict=True)]
+            equations = eqn, *around
+            path = tuple(map(id, equations))
+            name = eqn.primitive.name
+            mark = union(marks)
+            if forms.is_backward(eqn, is_inside=False):
+                mark = frozenset()
+            elif found.actions.get(id(eqn)) is Action.SUM:
+                lines[path] = f"a sum at {pairs.users_line(equations)}"
+                mark = frozenset({path})
+            elif isinstance(form := forms.nested(eqn), forms.Known):
+                inside = lambda body, marks: run(body, marks, equations)  # noqa: E731
+                return jaxprs.settle(form, marks, union, inside)[1]
+            elif (name == "div" and marks[1] - {-1}) or (name == "mul" and -1 in mark):
+                sums = marks[0] if name == "div" else mark
+                if sums - {1, -1}:
+                    cancelled.update(mark)
+                mark = frozenset() if sums - {-1} else frozenset({-1})
+            elif name == "div" and isinstance(eqn.invars[1], Literal):
+                lines[path] = f"a fixed divisor at {pairs.users_line(equations)}"
+                divisors[path] = mark - {1, -1}
+            return [mark] * len(eqn.outvars)
+
+        nothing = frozenset()
+        consts = [nothing] * len(body.jaxpr.constvars)
+        return jaxprs.evaluate(body.jaxpr, consts, inputs, equation, lambda _: nothing)
+
+    run(forms.Body(few), [frozenset()] * len(few.invars), ())
+    left = (x for path, x in lines.items() if divisors.get(path, {path}) - cancelled)
+    return list(dict.fromkeys(left))
 
 
 def of_lengths(jaxpr: Any, rows: set[int]) -> Totals:

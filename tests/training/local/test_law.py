@@ -22,7 +22,8 @@ from bagua_jax import Workers
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax.algorithms import local_sgd
 from bagua_jax.compressors import identity
-from bagua_jax.training._rows.law import Lawful
+from bagua_jax.training._rows.law import Lawful, Traces
+from bagua_jax.training._rows.shards import Team
 
 EVERY_STEP = local_sgd(axis_name="data", local_steps=1)
 W = draw(5, 5) / 2
@@ -58,6 +59,12 @@ def off(new, right, old):
 def on_copies(plain, state, own, n=N, **options):
     step = wrap(plain, n, EVERY_STEP, noise="equal", **options)
     return step.average(step(state, np.concatenate([own] * n))[0])
+
+
+def lawful(own, whole, n):
+    divided = [None] * (len(whole.in_avals) - 1) + [0]
+    traces = Traces(whole, lambda: own, lambda: None, divided)
+    return Lawful(traces, Team(n), len(whole.out_avals)).jaxpr
 
 
 def in_a_loop(w, x):
@@ -118,6 +125,14 @@ def by_a_kernel(w, x):
     return errors(w, pl.pallas_call(double, shape, interpret=True)(x)).sum()
 
 
+def summed_by_a_kernel(w, x):
+    def add(x_ref, out_ref):
+        out_ref[...] = x_ref[...].sum(0)
+
+    shape = jax.ShapeDtypeStruct((5,), x.dtype)
+    return errors(w, pl.pallas_call(add, shape, interpret=True)(x))
+
+
 def by_a_callback(w, x):
     return errors(w, jax.pure_callback(np.sin, x, x, vmap_method="sequential")).sum()
 
@@ -176,6 +191,7 @@ LAWFUL = {
     "solve": lambda w, x: jnp.linalg.solve(w + 3 * np.eye(5, dtype="f"), x.T).sum(),
     "covariance": lambda w, x: jnp.linalg.slogdet(w + x.T @ x + 3 * jnp.eye(5))[1],
     "kernel": by_a_kernel,
+    "summed by a kernel": summed_by_a_kernel,
     "callback": by_a_callback,
     "subtracted": lambda w, x: (
         jnp.ones(5).at[labels(x)].subtract(errors(w, x)) ** 2
@@ -227,6 +243,37 @@ def test_a_step_keeps_its_meaning(name, rows):
     plain, state, own = descent(LAWFUL[name]), {"params": W}, draw(rows, 5)
     right = jax.jit(plain)(state, np.concatenate([own] * N))[0]
     assert off(on_copies(plain, state, own), right, state) < 1e-4
+
+
+def of_one_size(loss, size):
+    def checked(w, x):
+        assert len(x) == size
+        return loss(w, x)
+
+    return checked
+
+
+# Without another trace, nothing shows that a loop counts the rows.
+COUNTING = {"fori_loop", "sliced", "indexed", "windows of two rows"}
+
+
+@pytest.mark.release_except("own label-1", "time major-2", "two towers-2")
+@pytest.mark.parametrize("rows", [1, 2, 5])  # with 5, a worker's rows are like w
+@pytest.mark.parametrize("name", [x for x in LAWFUL if x not in COUNTING])
+def test_a_step_that_accepts_only_the_whole_batch_keeps_its_meaning(name, rows):
+    plain = descent(of_one_size(LAWFUL[name], N * rows))
+    state, own = {"params": W}, draw(rows, 5)
+    right = jax.jit(plain)(state, np.concatenate([own] * N))[0]
+    assert off(on_copies(plain, state, own), right, state) < 1e-4
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", [x for x in IN_GROUPS if x not in COUNTING])
+def test_micro_batches_of_one_size_keep_their_meaning(name):
+    plain = descent(of_one_size(IN_GROUPS[name], 32))
+    state, own = {"params": W}, draw(8, 5)
+    right = jax.jit(plain)(state, np.concatenate([own] * 4))[0]
+    assert off(on_copies(plain, state, own, 4), right, state) < 1e-4
 
 
 @pytest.mark.release
@@ -288,14 +335,6 @@ def momentum_over_rows(w, x):
 def next_row(w, x):
     add = lambda i, total: total + errors(w, x[i] - x[i + 1])  # noqa: E731
     return lax.fori_loop(0, len(x), add, 0.0)
-
-
-def summed_by_a_kernel(w, x):
-    def add(x_ref, out_ref):
-        out_ref[...] = x_ref[...].sum(0)
-
-    shape = jax.ShapeDtypeStruct((5,), x.dtype)
-    return errors(w, pl.pallas_call(add, shape, interpret=True)(x))
 
 
 def in_windows(count, size):
@@ -387,8 +426,6 @@ MEETING = {
     "last row": lambda w, x: lax.scan(lambda _, r: (errors(w, r), None), 0.0, x)[0],
     "next row": next_row,
     "python loop": lambda w, x: sum(errors(w, row) for row in x),
-    "built-in reshape": lambda w, x: (x @ w[:, :3]).reshape(18, -1).max(1).mean(),
-    "kernel": summed_by_a_kernel,
 }
 
 
@@ -399,6 +436,16 @@ def test_rows_that_meet_are_refused_with_the_users_line(name):
     for _ in range(2):
         with pytest.raises(ValueError, match=r'test_law.py:\d+.*written_for="worker"'):
             step({"params": W}, draw(6 * N, 5))
+
+
+@pytest.mark.release_except("rolled")
+@pytest.mark.parametrize("name", MEETING)
+def test_a_built_in_size_hides_no_meeting(name):
+    step = wrap(
+        descent(of_one_size(MEETING[name], 6 * N)), N, EVERY_STEP, noise="equal"
+    )
+    with pytest.raises(ValueError, match="may meet only in sums"):
+        step.init({"params": W}, draw(6 * N, 5))
 
 
 @pytest.mark.parametrize("name", ["rolled", "contrastive", "edges", "first row"])
@@ -412,16 +459,6 @@ def test_a_step_for_one_worker_runs_as_written():
     plain, state, own = descent(loss), {"params": W}, draw(4, 5)
     found = on_copies(plain, state, own, written_for="worker")
     assert off(found, jax.jit(plain)(state, own)[0], state) < 1e-5
-
-
-def test_rows_that_meet_in_the_workers_own_shards_need_another_axis():
-    mesh = make_mesh((2, 1))
-    roll = jax.shard_map(
-        lambda x: jnp.roll(x, 1, 0), mesh=mesh, in_specs=P("data"), out_specs=P("data")
-    )
-    step = wrap(descent(lambda w, x: errors(w, x + roll(x)).mean()), mesh, batch_axes=0)
-    with pytest.raises(ValueError, match="a mesh axis that no shard_map names"):
-        step({"params": W}, draw(16, 5))
 
 
 def test_a_state_that_is_replicated_for_pmap_is_refused():
@@ -468,7 +505,7 @@ def test_a_step_with_only_means_stays_as_it_was_traced(n):
 
     params = jax.eval_shape(Network().init, KEY, jnp.ones((2, 6, 6, 2)))
     own = trace(5)
-    assert Lawful(own, trace(5 * n), lambda: None, n).jaxpr is own
+    assert lawful(own, trace(5 * n), n).eqns == own.eqns
 
 
 def test_a_masked_mean_adds_no_array_to_the_compiled_step():
@@ -567,8 +604,8 @@ def test_a_random_step_equals_the_plain_step_on_copies_of_each_workers_rows(seed
 
 
 def in_shards(mesh, body):
-    rows = P(("data", "fsdp"))
-    mapped = jax.shard_map(body, mesh=mesh, in_specs=(P(), rows), out_specs=P())
+    specs = {"in_specs": (P(), P("fsdp")), "out_specs": P()}
+    mapped = jax.shard_map(body, mesh=mesh, axis_names={"fsdp"}, **specs)
     return lambda w, x: mapped(w, x) + (w**2).sum()
 
 
@@ -608,10 +645,12 @@ def test_a_workers_devices_may_exchange_the_gradients_of_a_summed_loss(devices):
 
 
 @pytest.mark.parametrize("rows", [4, 8])
-def test_a_shard_map_may_add_up_its_rows_but_not_normalize_them(devices, rows):
-    mesh, axes = make_mesh((2, 2)), ("data", "fsdp")
+def test_a_shard_map_inside_a_worker_may_add_up_its_rows_but_not_normalize_them(
+    devices, rows
+):
+    mesh, axes = make_mesh((2, 2)), "fsdp"
     first, x = {"params": W}, draw(2 * rows, 5)
-    x_on_mesh = put(x, mesh, P(axes))
+    x_on_mesh = put(x, mesh, P(("data", "fsdp")))
     plain = descent(in_shards(mesh, lambda w, x: lax.psum(errors(w, x).sum(), axes)))
     step = wrap(plain, mesh, EVERY_STEP)
     found = step.average(step(first, x_on_mesh)[0])
@@ -626,7 +665,7 @@ def test_a_shard_map_may_add_up_its_rows_but_not_normalize_them(devices, rows):
 def test_the_rewritten_step_keeps_its_recomputation():
     plain = descent(LAWFUL["checkpoint"])
     own, whole = (jax.make_jaxpr(plain)({"params": W}, draw(k, 5)) for k in (2, 6))
-    found = map(forms.nested, Lawful(own, whole, lambda: None, 3).jaxpr.eqns)
+    found = map(forms.nested, lawful(own, whole, 3).eqns)
     assert any(isinstance(form, forms.Remat) and any(form.barrier) for form in found)
 
 

@@ -251,7 +251,7 @@ def test_a_random_step_in_a_random_layout_equals_the_loop(seed):
     rng = random.Random(seed)
     at, specs = random_layout(rng)
     mesh, n = at.mesh, at.mesh.shape["data"]
-    # A shard_map needs rows for all its shards inside of each worker.
+    # As written, a shard_map needs rows for all its shards inside of each worker.
     has_few_rows, is_simulated = rng.random() < 0.3, rng.random() < 0.15
     program = random_program(rng, LAYERS[: len(LAYERS) - has_few_rows], 2)
     print(program, mesh, at.rows, at.features, specs, has_few_rows, is_simulated)

@@ -1,7 +1,6 @@
 """Steps with per-device functions, complex weights, odd trees and transfer guards."""
 
 import functools
-from contextlib import nullcontext
 
 import jax
 import jax.numpy as jnp
@@ -44,57 +43,41 @@ def picked(w, x, rows=lambda i: i, column=None):
     return mean(jnp.sin((x @ w)[rows(jnp.arange(len(x))), labels]) * x[:, 0])
 
 
-BODIES = {  # a loss, and whether it changes with fewer rows
-    "rows": (lambda w, x: mean(jax.nn.softmax(layers(w, x)) ** 2), False),
-    "reshaped": (lambda w, x: mean(jnp.sin((x @ w).reshape(-1, 4).T)), False),
-    "global statistics": (lambda w, x: mean((x @ w - mean(x)) ** 2), False),
-    "global negatives": (
-        lambda w, x: mean(jnp.sin(x @ w @ lax.all_gather(x, "data", tiled=True).T)),
-        True,
-    ),
-    "labels": (picked, False),
-    "one column": (functools.partial(picked, column=2), False),
-    "labels of the next row": (
-        lambda w, x: picked(w, x, lambda i: (i + 1) % len(i)),
-        True,
-    ),
-    "labels of some first rows": (
-        lambda w, x: picked(w, x, lambda i: jnp.where(i > 0, 0, i)),
-        True,
-    ),
-    "mixup": (lambda w, x: mean(((x + jnp.roll(x, 1, 0)) @ w) ** 2), True),
-    "local statistics": (lambda w, x: mean(((x - x.mean(0)[None]) @ w) ** 2), True),
-    "local negatives": (lambda w, x: mean(jnp.sin(x @ w @ x.T)), True),
-    "local mask": (lambda w, x: mean(jnp.sum(x @ w) / jnp.sum(x > -1)), True),
+BODIES = {
+    "rows": lambda w, x: mean(jax.nn.softmax(layers(w, x)) ** 2),
+    "reshaped": lambda w, x: mean(jnp.sin((x @ w).reshape(-1, 4).T)),
+    "global statistics": lambda w, x: mean((x @ w - mean(x)) ** 2),
+    "labels": picked,
+    "labels of the next row": lambda w, x: picked(w, x, lambda i: (i + 1) % len(i)),
+    "mixup": lambda w, x: mean(((x + jnp.roll(x, 1, 0)) @ w) ** 2),
+    "local statistics": lambda w, x: mean(((x - x.mean(0)[None]) @ w + x) ** 2),
+    "local negatives": lambda w, x: mean(jnp.sin(x @ w @ x.T)),
+    "local mask": lambda w, x: mean(jnp.sum(x @ w) / jnp.sum(x > -1)),
+    "experts": lambda w, x: mean(jnp.sin(x[jnp.argsort(x[:, 0])] @ w).cumsum(0)),
 }
 
 
-@pytest.mark.release_except(
-    "one column-1", "labels of some first rows-3", "local negatives-4"
-)
+@pytest.mark.release_except("labels-1", "local negatives-4")
 @pytest.mark.parametrize("rows", [1, 3, 4])  # with 4, the batch has the weights' shape
 @pytest.mark.parametrize("name", BODIES)
-def test_smaller_shards_are_refused_if_they_change_the_result(name, rows):
-    (body, differs), mesh = BODIES[name], make_mesh((2,), ("data",))
-    step = wrap(step_with(body, mesh), mesh, batch_axes=0)
-    state = {"params": jax.ShapeDtypeStruct((8, 8), "float32")}
-    text = r'test_unusual_steps.py:\d+.*written_for="worker"'
-    for _ in range(2):
-        with pytest.raises(ValueError, match=text) if differs else nullcontext():
-            step.init(state, draw(4 * rows, 8))
+def test_a_workers_own_shard_may_do_anything_with_its_rows(name, rows):
+    mesh = make_mesh((2,), ("data",))
+    plain = jax.jit(step_with(BODIES[name], mesh))
+    first, x = {"params": draw(8, 8) / 3}, draw(2 * rows, 8)
+    state, _ = wrap(plain, mesh, batch_axes=0)(first, x)
+    copies = np.concatenate([own for own in np.split(x, 2) for _ in range(2)])
+    assert distance(state["each"], reference(plain, first, [copies], 2)) < 1e-5
 
 
-def test_rows_that_are_sorted_for_experts_need_the_argument():
-    def routed(w, x):
-        order = jnp.argsort(x[:, 0])
-        return mean(jnp.sin(x[order] @ w)[jnp.argsort(order)])
+@pytest.mark.parametrize("rows", [1, 4])
+def test_rows_of_other_shards_are_refused(rows):
+    def negatives(w, x):
+        return mean(jnp.sin(x @ w @ lax.all_gather(x, "data", tiled=True).T))
 
     mesh = make_mesh((2,), ("data",))
-    plain, first, x = step_with(routed, mesh), {"params": draw(8, 8)}, draw(12, 8)
-    with pytest.raises(ValueError, match="sort at .* picks rows by their place"):
-        wrap(plain, mesh, batch_axes=0).init(first, x)
-    _, losses = wrap(plain, mesh, batch_axes=0, written_for="worker")(first, x)
-    assert distance(losses.mean(), np.sin(x @ first["params"]).mean()) < 1e-6
+    step = wrap(step_with(negatives, mesh), mesh, batch_axes=0)
+    with pytest.raises(ValueError, match=r"all_gather at .*test_unusual_steps.py:\d+"):
+        step.init({"params": draw(8, 8)}, draw(2 * rows, 8))
 
 
 def test_sharded_weights_with_the_shape_of_the_batch_have_no_rows():
@@ -112,7 +95,7 @@ def test_sharded_weights_with_the_shape_of_the_batch_have_no_rows():
 def test_on_an_axis_of_their_own_the_workers_keep_the_plain_shards():
     mesh, x, w = make_mesh((2, 1), ("workers", "data")), draw(8, 8), draw(8, 8) / 3
     workers = Workers.on(mesh, "workers")
-    plain = step_with(BODIES["mixup"][0], mesh)
+    plain = step_with(BODIES["mixup"], mesh)
     step = wrap(plain, workers, diloco(2, "workers"), written_for="worker")
     _, losses = step({"params": w}, put(x, mesh, P(("workers", "data"))))
     own = x.reshape(2, 4, 8)

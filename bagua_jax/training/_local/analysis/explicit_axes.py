@@ -1,7 +1,6 @@
 """Trace with one worker's rows on a mesh whose axes are a part of the types."""
 
 import contextlib
-import functools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -13,44 +12,33 @@ from bagua_jax._internal import mesh_axes
 from bagua_jax._internal.patches import uneven_types
 from bagua_jax.training._local.arrays import placing
 
-Way = Callable[[Callable[..., Any], Sequence[Any], Sequence[Any]], Any]
-"""``(fn, state, inputs) -> jaxpr``; traces in one of the ways of :func:`make_jaxpr`."""
-
 
 def make_jaxpr(
     fn: Callable[..., Any], state: Sequence[Any], inputs: Sequence[Any]
-) -> tuple[Any, Way]:
+) -> Any:
     """Trace ``fn(*state, *inputs)``; all are ``jax.ShapeDtypeStruct``.
 
     The type of an input names the explicit axes of the global batch, but one worker's
     rows may be too few for them. The step is then traced without these axes in the
     inputs. If it needs them there, it is traced on a mesh in which they have size 1.
     If it names the mesh itself, they stay in the types, although they divide nothing.
-
-    Returns:
-        The jaxpr, and the way that has worked. Only traces that are made in one way
-        can be compared.
     """
-
-    def attempt(way: Way) -> tuple[Any, Way]:
-        return way(fn, state, inputs), way
-
     homes = [t.sharding.mesh for t in (*state, *inputs) if t.sharding is not None]
     if not homes or not mesh_axes.is_explicit(homes[0]):
-        return attempt(functools.partial(_without_axes, None, ()))
+        return _without_axes(None, (), fn, state, inputs)
     mesh, sizes = homes[0], dict(homes[0].shape)
     uneven = {axis for t in inputs for axis in _uneven_axes(t, sizes)}
     even = set(sizes) - uneven
     with contextlib.suppress(Exception) if uneven else contextlib.nullcontext():
-        return attempt(functools.partial(_without_axes, mesh, even))
+        return _without_axes(mesh, even, fn, state, inputs)
     shape = tuple(1 if axis in uneven else size for axis, size in sizes.items())
     small = AbstractMesh(shape, mesh.axis_names, mesh.axis_types)
     try:
-        return attempt(functools.partial(_on_small_mesh, small))
+        return _on_small_mesh(small, fn, state, inputs)
     except Exception as error:
         if str(mesh.abstract_mesh) not in str(error):
             raise
-    return attempt(functools.partial(_with_all_axes, mesh, even))
+    return _with_all_axes(mesh, even, fn, state, inputs)
 
 
 def _without_axes(

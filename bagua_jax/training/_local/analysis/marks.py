@@ -14,6 +14,7 @@ import jax
 from jax.extend import source_info_util
 
 from bagua_jax._internal import jaxprs, warning
+from bagua_jax._internal.jaxprs import draws as keys
 from bagua_jax._internal.jaxprs import forms
 
 DIFFERS = 1  # between workers
@@ -91,11 +92,15 @@ class Flow:
             found = self._nested(form, marks)
             if self.is_fork(form, found.inputs):
                 self.forks.add(line(eqn) or "a line of JAX")
+            if _has_own_index(eqn, form):
+                return found._replace(outputs=[x | DIFFERS for x in found.outputs])
             return found
         if name == "optimization_barrier":
             return Found(marks, marks)
         mark, draws, inside = _union(marks), set(), list(forms.equations_in(eqn))
-        if forms.is_draw(eqn):
+        if forms.is_draw(eqn) and keys.is_kept(eqn):  # see `noise`
+            pass
+        elif forms.is_draw(eqn):
             draws.add(Draw("", is_own := self.is_own_draw(marks[0])))
             mark |= DIFFERS * is_own
         elif name == "rng_bit_generator":
@@ -114,6 +119,13 @@ class Flow:
         )
         each = [self.through(b, form.inputs_of(b, inputs)) for b in form.bodies]
         return Found(inputs, outputs, frozenset().union(*(f.draws for f in each)))
+
+
+def _has_own_index(eqn: Any, form: forms.Known) -> bool:
+    """Return whether a ``shard_map`` may read the worker's index."""
+    is_own = isinstance(form, forms.ShardMap) and form.own is not None
+    inside = (e.primitive.name for e in forms.equations_in(eqn))
+    return is_own and "axis_index" in inside
 
 
 def require_same_recomputation(draws: Collection[Draw]) -> None:

@@ -1,5 +1,7 @@
 """Decide what a step computes on one worker's rows; :mod:`._rows.law` has the law."""
 
+import contextlib
+import functools
 import math
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
@@ -8,15 +10,29 @@ import jax
 import numpy as np
 from jax.extend.core import Literal
 
+from bagua_jax._internal import warning
 from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._exchange.dimensions import shape_of
 from bagua_jax.training._local.analysis import batches, calling, tracing
 from bagua_jax.training._local.analysis.batches import Input
 from bagua_jax.training._local.analysis.tracing import Ordinary, Traced
 from bagua_jax.training._local.arrays.trees import Form
-from bagua_jax.training._rows.law import Lawful
-from bagua_jax.training._rows.pairs import Problem, RowsMeet
+from bagua_jax.training._rows import law, pairs, totals
+from bagua_jax.training._rows.law import Lawful, Traces
+from bagua_jax.training._rows.operations import PLACED, REGROUPED
+from bagua_jax.training._rows.pairs import Problem, RowsMeet, Unpaired
+from bagua_jax.training._rows.shards import Team
 from bagua_jax.training.workers import Workers
+
+_MOST_LINES = 6  # in a message
+
+# For an operation that picks rows, a spelling of its usual purpose that keeps the law.
+_SPELLINGS = {
+    "slice": "To add up the gradients of micro-batches, loop with jax.lax.scan over "
+    "batch.reshape(parts, -1, ...).",
+    "gather": "To pick entries of each row, use jnp.take_along_axis, and no index into "
+    "the flat batch.",
+}
 
 
 class OwnStep(NamedTuple):
@@ -26,76 +42,172 @@ class OwnStep(NamedTuple):
         traced: its program.
         whole: returns the plain step's jaxpr; ``None`` if there is no such step.
         totals: returns those of some arrays of the state that count all workers' rows.
+        own_outputs: the outputs that say nothing of the plain step's, such as a median.
     """
 
     traced: Traced
     whole: Callable[[], Any]
     totals: Callable[[Collection[int]], set[int]] = lambda asked: set()
+    own_outputs: Collection[int] = ()
 
 
 def find(
-    traced: Traced,
-    inputs: list[Input],
+    step: Callable[..., Any],
+    state: Ordinary,
     form: Form,
+    inputs: list[Input],
     workers: Workers,
     *,
     written_for: str | None,
     batch_axes: Any,
-) -> OwnStep:
-    """Apply the law to a step, unless it was written for one worker's rows.
+) -> tuple[OwnStep, Ordinary]:
+    """Trace a step, and apply the law unless it was written for one worker's rows.
 
     Args:
-        traced: the step, as it was traced with one worker's rows.
-        inputs: its inputs.
+        step: the user's step.
+        state: its state.
         form: ``(args, kwargs)`` without their arrays.
+        inputs: these arrays.
         workers: the workers.
         written_for: as in ``local_training``.
         batch_axes: the same.
 
+    Returns:
+        A worker's step, and the state with the dtypes that the step gives it.
+
     Raises:
         ValueError: if its rows meet, or if its batch may have an axis of devices.
     """
-    n = workers.shape[0]
+    traced, state = tracing.trace_any_rows(step, state, form, inputs, written_for)
     if written_for == "pmap":
-        return OwnStep(traced, lambda: None)
+        return OwnStep(traced, lambda: None), state
+    traces = _traces(traced, inputs, len(state.types))
     if written_for != "batch" and batches.may_have_device_axis(inputs, workers):
-        _require_no_device_axis(traced, inputs, written_for)
-    if n == 1 or not any(x.cut for x in inputs):
-        return OwnStep(traced, lambda: traced.jaxpr)
-    all_rows = [x.whole for x in inputs]
-    whole = None if written_for == "worker" else traced.again(all_rows)
-    if whole is None:
-        batches.require_one_length(batch_axes, inputs, form)
-        if written_for == "worker":
-            return OwnStep(traced, lambda: traced.again(all_rows))
-        return OwnStep(traced, lambda: None)
-    double = [batches.with_more_rows(x, 2) for x in inputs]
+        _require_no_device_axis(traced, traces.own, inputs, written_for)
+    if workers.shape[0] == 1 or not any(x.cut for x in inputs):
+        return OwnStep(traced, lambda: traced.jaxpr), state
+    team = _team(workers)
+    if traced.has_all_rows and written_for != "worker":
+        return _lawful(traced, traces, team, len(state.types)), state
+    batches.require_one_length(batch_axes, inputs, form)
+    if written_for != "worker":
+        return OwnStep(traced, lambda: None), state
+    if traced.has_all_rows:
+        derived = law.as_written(traces, team)
+        if derived is None:
+            _raise_own_error(step, state, form, inputs)
+        traced = traced._replace(jaxpr=derived)
+    return OwnStep(traced, lambda: traced.again([x.whole for x in inputs])), state
+
+
+def _traces(traced: Traced, inputs: list[Input], state_arrays: int) -> Traces:
+    @functools.cache
+    def own() -> Any:
+        is_other = traced.has_all_rows
+        return traced.again([x.own for x in inputs]) if is_other else traced.jaxpr
+
+    @functools.cache
+    def double() -> Any:
+        return traced.again([batches.with_more_rows(x, 2) for x in inputs])
+
+    divided = [None] * state_arrays + [x.cut and x.cut[0] for x in inputs]
+    return Traces(traced.jaxpr if traced.has_all_rows else None, own, double, divided)
+
+
+def _raise_own_error(
+    step: Callable[..., Any], state: Ordinary, form: Form, inputs: list[Input]
+) -> None:
+    """Raise the error of a step that accepts only the whole batch, with a cure."""
     try:
-        law = Lawful(traced.jaxpr, whole, lambda: traced.again(double), n)
+        tracing.trace(step, state, form, [x.own for x in inputs])
+    except Exception as error:
+        shapes = dict.fromkeys(f"{x.whole.shape} -> {x.own.shape}" for x in inputs)
+        error.add_note(
+            "local_training: the step accepts the whole batch, but with written_for it "
+            f"gets one worker's rows ({', '.join(shapes)}). Leave written_for out; "
+            "inside a shard_map over the workers' axis, rows may then meet in any way. "
+            "Or let the step read the batch size from the batch's shape, and put the "
+            "workers on a mesh axis that no shard_map names."
+        )
+        raise
+
+
+def _team(workers: Workers) -> Team:
+    _, named = workers._in_users_program
+    axes = named[:1] if named == workers.axes else named
+    return Team(workers.shape[0], axes, is_simulated=workers.mesh is None)
+
+
+def _lawful(traced: Traced, traces: Traces, team: Team, carried: int) -> OwnStep:
+    try:
+        lawful = Lawful(traces, team, carried)
     except RowsMeet as error:
-        raise ValueError(
-            f"local_training: each worker gets 1/{n} of the rows, so they may meet "
-            f"only in sums, means and extremes. But {error.problem.describe()}. "
-            f"{_as_written(error.problem, workers)} If an input is a table, give it "
-            "None in batch_axes. If rows need the whole batch, use "
-            "value_and_grad(exchange=...) instead."
-        ) from None
-    return OwnStep(traced._replace(jaxpr=law.jaxpr), lambda: whole, law.totals)
+        raise _refusal(error, traces, team) from None
+    for eqn in lawful.repeated[:1]:
+        loop: Any = forms.nested(eqn)
+        warning.warn(
+            f"local_training: {team.n} workers cannot divide the {loop.length} "
+            f"iterations of the loop at {pairs.users_line([eqn])}, so each runs all of "
+            f"them on copies of its rows. The result is right, but that loop takes "
+            f"{team.n} times too long. Give it a multiple of {team.n} iterations."
+        )
+    own = traced._replace(jaxpr=lawful.jaxpr)
+    return OwnStep(own, lambda: traces.whole, lawful.totals, lawful.own_outputs)
 
 
-def _as_written(problem: Problem, workers: Workers) -> str:
-    """Say how to run a step whose rows meet."""
+def _refusal(error: RowsMeet, traces: Traces, team: Team) -> ValueError:
+    problem = error.problem
+    names = [eqn.primitive.name for eqn in problem.equations[:1]]
+    cures = [_SPELLINGS[name] for name in names if name in _SPELLINGS]
+    if problem.reason == PLACED:
+        cures.append(_SPELLINGS["gather"])
+    if problem.reason == REGROUPED:
+        cures.append("To keep each group whole, write reshape(-1, rows_of_a_group).")
+    if isinstance(error, Unpaired):
+        cures.append(
+            "If a leaf of the state has one row for each row of the batch, return it "
+            "next to the state, and pass it as an input."
+        )
+    cures.append(_as_written(problem, traces, team))
+    return ValueError(
+        f"local_training: each worker gets 1/{team.n} of the rows, so they may meet "
+        f"only in sums, means and extremes. But {problem.describe()}. "
+        f"{' '.join(cures)} If an input is a table, give it None in batch_axes. If "
+        "rows need the whole batch, use value_and_grad(exchange=...) instead."
+    )
+
+
+def _as_written(problem: Problem, traces: Traces, team: Team) -> str:
+    """Say how to run a step whose rows meet, and what that would change."""
     cure = 'pass written_for="worker"'
     around = map(forms.nested, problem.equations)
-    if any(isinstance(x, forms.ShardMap) and workers.axes[0] in x.axes for x in around):
+    if any(isinstance(x, forms.ShardMap) and team.axes_in(x) for x in around):
         # Otherwise each worker would divide its rows into the shards again.
         cure = f"put the workers on a mesh axis that no shard_map names, and {cure}"
-    return (
+    text = (
         "If the step is right for any part of the batch, as with mixup or local "
         f"negatives, {cure}. It then runs as written: a sum counts only that part, "
         "each part must hold whole pairs and graphs, and a size in the step must be "
         "that of a part."
     )
+    if lines := _sums(traces)[:_MOST_LINES]:
+        text += (
+            f" This step has {', '.join(lines)}. Turn these into means first, or they "
+            f"would be {team.n} times too small."
+        )
+    return text
+
+
+def _sums(traces: Traces) -> list[str]:
+    """Name the sums over rows that are no part of a mean, and their fixed divisors."""
+    whole = traces.whole.jaxpr
+    with contextlib.suppress(Unpaired):
+        if own := traces.own():
+            return totals.uncancelled(own.jaxpr, whole)
+    with contextlib.suppress(Unpaired):
+        if double := traces.double():
+            return totals.uncancelled(whole, double.jaxpr)
+    return []
 
 
 def require_one_copy(
@@ -120,15 +232,18 @@ def require_one_copy(
 
 
 def _require_no_device_axis(
-    traced: Traced, inputs: list[Input], written_for: str | None
+    traced: Traced,
+    trace_own: Callable[[], Any],
+    inputs: list[Input],
+    written_for: str | None,
 ) -> None:
     """Refuse a step that computes something else without the batch's first axis."""
     types = [batches.without_first_axis(x) if x.cut else x.own for x in inputs]
     other = traced.again(types)
-    if other is None:
+    if other is None or trace_own() is None:
         return
     own = [x.own.shape[0] for x in inputs if x.cut]
-    if max(own) == 1 and _computations(other) == _computations(traced.jaxpr):
+    if max(own) == 1 and _computations(other) == _computations(trace_own()):
         return
     shape = max((x.whole.shape for x in inputs if x.cut), key=len)
     for_rows = 'If the first axis holds the rows, pass written_for="batch".'

@@ -1,4 +1,4 @@
-"""Trace the user's step with one worker's rows, and mark the values that differ."""
+"""Trace the user's step, and mark the values that differ."""
 
 import functools
 import warnings
@@ -40,18 +40,20 @@ def describe(state: Any) -> tuple[list, Ordinary]:
 
 
 class Traced(NamedTuple):
-    """One worker's step, from arrays of state and inputs to those of its result.
+    """A step, from arrays of state and inputs to those of its result.
 
     Attributes:
         jaxpr: its program.
         result: puts its outputs together.
         again: returns the jaxpr for inputs of other shapes; ``None`` if the step does
             not accept them.
+        has_all_rows: whether it was traced with the whole batch.
     """
 
     jaxpr: Any
     result: calling.Result
     again: Callable[[Sequence[Any]], Any]
+    has_all_rows: bool = False
 
 
 def trace(
@@ -91,7 +93,7 @@ def trace(
         return [*ordinary.flatten(new), *others, *rewritten.values()]
 
     try:
-        jaxpr, way = explicit_axes.make_jaxpr(flat_step, ordinary.types, inputs)
+        jaxpr = explicit_axes.make_jaxpr(flat_step, ordinary.types, inputs)
     except Exception as error:
         # The in_shardings of a jit may need rows for all devices; its body does not.
         if type(error).__name__ == "IndivisibleError" and hasattr(step, "__wrapped__"):
@@ -107,7 +109,7 @@ def trace(
     def again(inputs: Sequence[Any]) -> Any:
         try:
             with warnings.catch_warnings(action="ignore"):  # the first trace gave them
-                other = way(flat_step, ordinary.types, inputs)
+                other = explicit_axes.make_jaxpr(flat_step, ordinary.types, inputs)
         except Exception:
             return None
         return discarded.with_small_messages(other)
@@ -115,27 +117,52 @@ def trace(
     return Traced(discarded.with_small_messages(jaxpr), results[0], again)
 
 
-def trace_own_rows(
-    step: Callable[..., Any], ordinary: Ordinary, form: trees.Form, inputs: list[Input]
+def trace_any_rows(
+    step: Callable[..., Any],
+    ordinary: Ordinary,
+    form: trees.Form,
+    inputs: list[Input],
+    written_for: str | None,
 ) -> tuple[Traced, Ordinary]:
-    """Trace a step with one worker's rows.
+    """Trace a step with the rows that it was written for, or else with the others.
 
     Returns:
         The step, and the state with the dtypes that the step gives it. A loss that
         starts as the integer 0 is a float after one step, for example.
     """
     while True:
-        try:
-            traced = trace(step, ordinary, form, [x.own for x in inputs])
-        except Exception as error:
-            if advice := _advice(error, step, ordinary, form, inputs):
-                error.add_note(advice)
-            raise
+        traced = _first_trace(step, ordinary, form, inputs, written_for)
         pairs = zip(ordinary.types, traced.jaxpr.out_avals, strict=False)
         types = [_settled(ordinary, k, *pair) for k, pair in enumerate(pairs)]
         if all(a is b for a, b in zip(types, ordinary.types, strict=True)):
             return traced, ordinary
         ordinary = ordinary._replace(types=types)
+
+
+def _first_trace(
+    step: Callable[..., Any],
+    ordinary: Ordinary,
+    form: trees.Form,
+    inputs: list[Input],
+    written_for: str | None,
+) -> Traced:
+    """If no trace exists, raise the error for the rows that it was written for."""
+    whole = [x.whole for x in inputs]
+    own = [x.own for x in inputs]
+    choices = {"pmap": [own], "worker": [own, whole]}.get(written_for, [whole, own])
+    if all(x.own.shape == x.whole.shape for x in inputs):
+        choices = [own]
+    errors = []
+    for types in choices:
+        try:
+            traced = trace(step, ordinary, form, types)
+        except Exception as error:
+            errors.append(error)
+        else:
+            return traced._replace(has_all_rows=types is whole)
+    if advice := _advice(errors[0], step, ordinary, form, inputs):
+        errors[0].add_note(advice)
+    raise errors[0]
 
 
 def _settled(ordinary: Ordinary, k: int, old: Any, new: Any) -> jax.ShapeDtypeStruct:
@@ -184,12 +211,7 @@ def _advice(
         return calling.succeeds(lambda: jax.eval_shape(attempt, ordinary.types, types))
 
     if succeeds([x.own for x in inputs]):  # so its result is at fault
-        if not calling.succeeds(lambda: trace(step, ordinary, form, whole)):
-            return ""
-        return (
-            "local_training: if a leaf has one row for each row of the batch, return "
-            "it next to the state, and pass it as an input."
-        )
+        return ""
     has_rows = all(x.own.ndim > 1 for x in inputs if x.cut)
     if has_rows and not succeeds(whole):
         types = [batches.without_first_axis(x) if x.cut else x.own for x in inputs]
@@ -198,15 +220,6 @@ def _advice(
                 "local_training: the step accepts the batch without its first axis. If "
                 'that counts devices, as for pmap, pass written_for="pmap".'
             )
-    if succeeds(whole):
-        shapes = dict.fromkeys(f"{x.whole.shape} -> {x.own.shape}" for x in inputs)
-        return (
-            "local_training: the step accepts the whole batch, but it is traced with "
-            f"one worker's rows ({', '.join(shapes)}). Let it read the batch size "
-            "from the batch's shape. Say in batch_axes which inputs "
-            "are divided. If a shard_map cannot divide the rows, put the workers on a "
-            f"mesh axis that the step does not name. {calling.AS_ONE_TUPLE}"
-        )
     if any(map(_is_number, whole)) and succeeds(whole, has_numbers=True):
         return (
             "local_training: numbers among the inputs are traced. Bind static "

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from jax import lax
 from jax.sharding import PartitionSpec as P
-from local_steps import descend, diloco, distance, draw, make_mesh, put, wrap
+from local_steps import descend, diloco, distance, draw, make_mesh, put, reference, wrap
 
 import bagua_jax
 from bagua_jax import Workers

@@ -1,6 +1,7 @@
 """The form of quantizers that give each element a code, and each block its scales."""
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
@@ -194,10 +195,15 @@ class Blocks(Form):
     def total_in_turn(
         self, messages: Messages, like: Any, weights: ArrayLike
     ) -> jax.Array:
-        """Add up messages as blocks, and make a vector only of their sum."""
-        as_blocks = Plain(lambda payload, _: self._decoded(payload, like))
-        blocks = jax.ShapeDtypeStruct(self._shape(like.size), like.dtype)
-        return _as_vector(as_blocks.total_in_turn(messages, blocks, weights), like)
+        """Add up messages; CPUs add blocks, and make a vector only of their sum."""
+        as_vectors = functools.partial(super().total_in_turn, messages, like, weights)
+
+        def as_blocks():  # an accelerator would need more kernels
+            form = Plain(lambda payload, _: self._decoded(payload, like))
+            blocks = jax.ShapeDtypeStruct(self._shape(like.size), like.dtype)
+            return _as_vector(form.total_in_turn(messages, blocks, weights), like)
+
+        return lax.platform_dependent(cpu=as_blocks, default=as_vectors)
 
     def round_trip(
         self, rows: jax.Array, by_payloads: Callable[[jax.Array], jax.Array]

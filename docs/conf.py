@@ -55,13 +55,14 @@ SIDEBAR = {
     "Guide: your loop": "install your_script choose per_worker adopt local_training "
     "checkpoints",
     "Guide: experiments": "own_task one_gpu runs sweeps federated asynchrony theory",
+    "Guide: your method": "own_compressor own_outer_optimizer own_algorithm",
     "Tutorials": "tutorials/first_transform tutorials/first_comparison "
     "tutorials/notebook tutorials/first_study tutorials/paper tutorials/sites",
     "Reference": "api algorithms compressors configs commands errors glossary",
     "Reference: experiments": "tasks stored_runs compare results federated_reference "
     "simulated_clock predictions proofs",
     "Reference: training": "recipes trainers other_systems fine_tuning chains workers "
-    "overlap gossip activations own_algorithm",
+    "overlap gossip activations writing_algorithms",
     "Reference: clusters": "processes slurm cloud elastic async_processes islands "
     "stores",
     "Reference: costs": "costs wire planning tune networks gpu_traffic",

@@ -49,7 +49,7 @@ def transform(
         step: (gradients, state, params, plan) -> (updates, new state). ``plan`` is the
             bucket layout of the gradients. The updates are cast to their dtypes.
             It also gets ``gradient_fn``, ``full_gradient_fn`` and ``client``, if it has
-            parameters of these names; see docs/own_algorithm.md.
+            parameters of these names; see docs/writing_algorithms.md.
         axis_name: the workers' axis.
         bucket_bytes: target bucket size in bytes.
         seed: of the keys of ``client``; by default the run's, or 0.

@@ -709,7 +709,7 @@ CHECKS: Mapping[Callable[[Case, int], None], str] = {
     "(state, restart) -> state. If h must be the workers' mean of h_i, replace h_i by "
     "restart.with_mean(h_i, h). If the workers' c_i must add up to zero, use "
     "restart.with_mean(c_i). For gossip, see restart.with_pulls in "
-    "docs/own_algorithm.md.",
+    "docs/writing_algorithms.md.",
     one_worker_trains: "Do not divide by n - 1, or use a missing neighbour.",
     bytes_are_as_stated: "Correct the formula, or see what the compiler changed with "
     "bagua_jax.wire.compare.",

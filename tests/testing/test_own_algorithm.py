@@ -1,4 +1,4 @@
-"""Test that the code and the commands of docs/own_algorithm.md work."""
+"""Test that the code and the commands of the pages on custom methods work."""
 
 import json
 import re
@@ -19,9 +19,11 @@ from bagua_jax.experiments._store import checkpoint
 from bagua_jax.experiments.tasks.data import shard
 
 PAGE = Page("docs/own_algorithm.md")
-FILES = {name: text for name, text in PAGE.files().items() if name.endswith(".py")}
-TEST = "\n\n".join(x.text for x in PAGE.of("python") if x.name not in FILES)
-COMMANDS = [line for block in PAGE.of("bash") for line in block.text.splitlines()]
+PAGES = PAGE, Page("docs/writing_algorithms.md")
+FILES = {k: x for page in PAGES for k, x in page.files().items() if k.endswith(".py")}
+BLOCKS = [block for page in PAGES for block in page.of("python")]
+TEST = "\n\n".join(block.text for block in BLOCKS if block.name not in FILES)
+COMMANDS = [x for page in PAGES for y in page.of("bash") for x in y.text.splitlines()]
 
 
 @pytest.fixture
@@ -66,6 +68,20 @@ def test_the_commands_of_the_guide_run_its_custom_algorithm(folder, capsys):
     assert "ef21_bc" in shown
     results = json.loads((folder / "runs" / "mine" / "results.json").read_text())
     assert "ef21_bc" in json.dumps(results)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("name", "module"),
+    [("own_compressor", "my_codecs"), ("own_outer_optimizer", "my_outer")],
+)
+def test_a_command_finds_the_first_program_of_its_page(folder, name, module):
+    page = Page(f"docs/{name}.md")
+    for file, text in (page.files() | {f"{module}.py": page.code("program")}).items():
+        (folder / file).write_text(text)
+    (command,) = page.of("bash")
+    assert bagua_jax(f"{command.text} --no-figures") == 0
+    assert len(load(next((folder / "runs").iterdir()))) == 2
 
 
 @pytest.mark.release
@@ -294,7 +310,6 @@ def test_the_test_file_of_the_guide_passes_under_pytest(folder):
     """Run the page's test file in a new process, with only the first two checks."""
     quick = TEST.replace("topk(0.5)})", "topk(0.5)}, workers=[2])")
     quick = re.sub(r"workers=\[\d]", "workers=[2], skip=SLOW", quick)
-    quick = quick.replace("testing.check_compressor(one_bit())", "")
     slow = [c.__name__ for c in list(testing.CHECKS)[2:]]
     (folder / "test_mine.py").write_text(f"SLOW = {slow}\n{quick}")
     ran = subprocess.run(

@@ -310,6 +310,6 @@ def correct(adapted: Any, params: Any, previous: Any) -> Any:
     ``adapted`` is the model after this step's update, and ``previous`` is the same
     value from the last step. ``params - previous`` is thus the effect of the last
     exchange. In float32 the rounding errors of that difference pile up over thousands
-    of steps; docs/own_algorithm.md shows a form that avoids this.
+    of steps; docs/writing_algorithms.md shows a form that avoids this.
     """
     return jax.tree.map(lambda psi, x, old: psi + (x - old), adapted, params, previous)

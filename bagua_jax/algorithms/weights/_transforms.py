@@ -45,7 +45,8 @@ def transform(
         step: (x, state, plan) -> (new x, new state). ``x`` is this worker's model after
             its own optimizer step, see :func:`adapt`; ``plan`` is its bucket layout.
             It also gets ``gradient_fn``, ``full_gradient_fn`` and a :class:`Client`
-            ``client``, if it has parameters of these names; see docs/own_algorithm.md.
+            ``client``, if it has parameters of these names; see
+            docs/writing_algorithms.md.
         axis_name: the workers' axis.
         bucket_bytes: target bucket size in bytes.
         warmup_steps: number of initial steps in which the models are averaged instead

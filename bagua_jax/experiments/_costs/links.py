@@ -90,7 +90,7 @@ def link_facts(parts: RunParts, recorded: Collection[str] = ()) -> dict[str, Any
         warning.warn(
             f"{run.label}: the {what} unknown: {facts[_REASON]} If the data decide "
             f"what is sent, state it with client.record({keywords}); see "
-            "docs/own_algorithm.md."
+            "docs/writing_algorithms.md."
         )
     else:
         facts.pop(_REASON, None)

@@ -106,7 +106,7 @@ def _in_one_step(
             "workers must take part in a collective. Send jnp.where(send, message, 0) "
             "without a branch, and state the cost with "
             "client.record(uplink_bytes=send * message.nbytes); see "
-            "docs/own_algorithm.md."
+            "docs/writing_algorithms.md."
         )
     updates, new = step()
     if change := structures.change(state, new):

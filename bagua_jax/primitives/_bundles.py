@@ -177,7 +177,8 @@ def _of_similar_lengths(
 def _shared(
     form: Blocks, block: int, lengths: tuple[int, ...], places: tuple[int, ...]
 ) -> Blocks:
-    return _Shared(**vars(form) | {"size": block}, lengths=lengths, places=places)
+    fields = vars(dataclasses.replace(form, size=block))
+    return _Shared(**fields, lengths=lengths, places=places)
 
 
 @dataclasses.dataclass(frozen=True, eq=False, kw_only=True)

@@ -285,9 +285,9 @@ def test_the_device_decides_which_models_are_large():
         x = jax.ShapeDtypeStruct((8, rows, WIDTH), jnp.float32)
         return loops_in(mapped, PARAMS["w"], x)
 
-    assert [loops(32), loops(2**13)] == [0, 1]
+    assert [loops(32), loops(2**13), loops(2**14)] == [0, 0, 1]  # up to 23 MB
     with target.planning_for(80 * 10**9):
-        assert [loops(2**13), loops(2**20)] == [0, 1]
+        assert [loops(2**14), loops(2**20)] == [0, 1]
     with target.planning_for(10**8):  # all workers' activations would not fit
         assert loops(2**13) == 1
 

@@ -29,7 +29,7 @@ from bagua_jax.training._per_worker import convolutions, phases
 
 # One worker keeps a device busy if the results of its products have so many bytes;
 # `python -m benchmarks.one_gpu --parts turns` measures both ways around these limits.
-_LARGE_ON_CPUS = 4 * 2**20
+_LARGE_ON_CPUS = 16 * 2**20
 _LARGE_ON_ACCELERATORS = 256 * 2**20
 _SHARE_OF_MEMORY = 1 / 8  # for those results of all workers together
 

@@ -20,7 +20,6 @@ from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.primitives import collectives
 from bagua_jax.training._local.arrays import placing
 from bagua_jax.training._per_worker import simulating
-from bagua_jax.training._rows import shards
 from bagua_jax.training._rows.shards import OwnShard
 
 _GATHERS = ("all_gather", "all_gather_invariant")
@@ -68,22 +67,16 @@ def run(
     here, sizes = jax.sharding.get_abstract_mesh(), dict(form.mesh.shape)
     axes = [axis for axis in sizes if axis in form.axes]
     kept = {a for a in axes if a in here.auto_axes and here.shape[a] == sizes[a]}
+    kept -= {*form.own.sizes} if form.own else set()
     specs = [*form.in_specs, *form.out_specs]
-    if own := form.own:
+    own: OwnShard | None = form.own
+    if own and own.shards > 1:
+        sizes |= dict.fromkeys(own.sizes, own.shards)
+    elif own:
         others = [axis for axis in axes if axis not in own.sizes]
         both = zip(specs, own.is_own, strict=True)
-        specs = [
-            placing.only(spec, others) if is_own else spec for spec, is_own in both
-        ]
-        divided = zip(
-            shards.divided_dimensions(form, own.sizes), own.is_own, strict=True
-        )
-        if (
-            own.only_adds
-            and own.has_own_index
-            and all(x or d is None for d, x in divided)
-        ):
-            axes = others
+        specs = [placing.only(x, others) if is_own else x for x, is_own in both]
+        axes = others if own.needs_no_others(form) else axes
     specs, vmaps = [placing.only(spec, axes) for spec in specs], {}
     is_free = _rows_may_be_reordered(form.body.jaxpr, specs, sizes)
     for axis in [axis for axis in axes if axis not in kept]:
@@ -153,6 +146,13 @@ def among_equals(
     """Run a collective over the workers' axes, as if all shards were this worker's."""
     name = eqn.primitive.name
     axes = forms.axes_of(eqn)
+    if own.shards > 1:  # a vmap has this worker's shards
+        n = math.prod(own.sizes.values()) // own.shards
+        results: Any = collective(eqn, xs, vmaps)
+        if name == "axis_index":
+            return [index * own.shards + x for x in results]
+        is_sum = name in kinds.PSUMS and own.counts_all
+        return [n * x for x in results] if is_sum else results
     if name == "axis_index" and own.has_own_index:
         places = jnp.unravel_index(index, tuple(own.sizes.values()))
         return [dict(zip(own.sizes, places, strict=True))[axes[0]].astype(jnp.int32)]

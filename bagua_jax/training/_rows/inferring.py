@@ -186,7 +186,7 @@ class _Solver:
         xs = list(map(found.of, eqn.invars))
         ys = list(map(found.of, eqn.outvars))
         if isinstance(form, forms.ShardMap) and (axes := self._team.axes_in(form)):
-            self._add(_own_shard, found, k, form, axes)
+            self._add(_own_shard, found, k, form, axes, self._team.n)
             return
         both = None if twin is None else pairs.known_forms(eqn, twin)
         other: Any = both and both[1]
@@ -247,6 +247,8 @@ class _Solver:
                 _equate(x, y)
         elif name in _FOLLOWED or name.startswith("scatter"):
             self._follow(eqn, xs, ys)
+            if name.startswith(("gather", "scatter")) and xs[0]:
+                self._add(_own_entries, xs[0][0], xs[1][0])
         elif xs:
             self._add(_keep_apart, xs, ys)
 
@@ -376,11 +378,22 @@ def _keep_apart(xs: list[Shape], ys: list[Shape], may_choose: bool) -> bool:
     return True
 
 
+def _own_entries(array: Dimension, indices: Dimension, may_choose: bool) -> bool:
+    """Assume that as many indices as rows count these rows, as ``arange`` does."""
+    if array.length != indices.length or indices.root.has_rows is not None:
+        return True
+    if may_choose and array.root.has_rows:
+        indices.decide(True, array.root.rows)
+        return True
+    return False
+
+
 def _own_shard(
     found: Inferred,
     k: int,
     form: forms.ShardMap,
     axes: dict[str, int],
+    n: int,
     may_choose: bool,
 ) -> bool:
     """If a map over the workers divides rows, take all that it divides for rows.
@@ -403,5 +416,5 @@ def _own_shard(
             x.decide(not has_parts, x.length)
             if has_parts and x.root.has_rows:
                 raise pairs.unpaired(eqn)
-    found.shards[k] = own
+    found.shards[k] = own._replace(shards=math.prod(axes.values()) // n)
     return True

@@ -47,8 +47,8 @@ class Lawful:
             not be one that JAX itself can run.
         own_outputs: the outputs in which rows have met. Each is the worker's own, and
             says nothing of the plain step's.
-        repeated: the loops whose length the workers cannot divide, so that each worker
-            runs all iterations on copies of its rows.
+        repeated: the loops and products whose length the workers cannot divide, so that
+            each worker runs them on n copies of its rows.
     """
 
     def __init__(self, traces: Traces, team: Team, carried: int):

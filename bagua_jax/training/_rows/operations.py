@@ -406,15 +406,18 @@ def _cut(eqn: Any, twin: Any, xs: Sequence[Fact], k: int, dim: int) -> Order:
         return orders.joined([(order, 1)] * copies)
     if name == "concatenate" and params["dimension"] == dim:
         lengths = [[shape_of(v)[dim] for v in e.invars] for e in (eqn, twin)]
-        _require_same_shares(*lengths, _PADDED if xs[-1].is_constant else BY_PLACE)
+        is_filled = xs[-1].is_constant and not xs[-1].is_listed
+        _require_same_shares(*lengths, _PADDED if is_filled else BY_PLACE)
         parts = [x.order or Order() for x in xs]
         return orders.joined(list(zip(parts, lengths[0], strict=True)))
-    if name == "pad" and any(any(e.params["padding_config"][dim]) for e in (eqn, twin)):
+    widths = [e.params["padding_config"][dim] for e in (eqn, twin) if name == "pad"]
+    is_trimmed = any(min(x) < 0 for x in widths)  # as in the derivative of a pad
+    if any(map(any, widths)) and not is_trimmed:
         lengths = [_padded(e, dim) for e in (eqn, twin)]
         _require_same_shares(*lengths, BY_PLACE if lengths[0][0] else _PADDED)
         parts = Order(), order, Order()
         return orders.joined(list(zip(parts, lengths[0], strict=True)))
-    if name == "slice" or (name == "split" and params["axis"] == dim):
+    if name == "slice" or is_trimmed or (name == "split" and params["axis"] == dim):
         lengths = [_parts(e, k, dim) for e in (eqn, twin)]
         _require_same_shares(*lengths, BY_PLACE)
         start, size, _ = lengths[0]
@@ -426,16 +429,21 @@ def _cut(eqn: Any, twin: Any, xs: Sequence[Fact], k: int, dim: int) -> Order:
 
 def _padded(eqn: Any, dim: int) -> list[int]:
     low, high, between = eqn.params["padding_config"][dim]
-    if between or min(low, high) < 0:
+    if between:
         raise Meets(BY_PLACE)
     return [int(low), shape_of(eqn.invars[0])[dim], int(high)]
 
 
 def _parts(eqn: Any, k: int, dim: int) -> list[int]:
-    """Return the lengths before output k of a slice or a split, in it, and after it."""
+    """Return the lengths before output k of a cut, in it, and after it."""
     params = eqn.params
     if eqn.primitive.name == "split":
         start = sum(params["sizes"][:k])
+    elif eqn.primitive.name == "pad":
+        low, high, between = params["padding_config"][dim]
+        if between or max(low, high) > 0:
+            raise Meets(BY_PLACE)
+        start = -low
     elif params["strides"] and params["strides"][dim] > 1:
         raise Meets(BY_PLACE)
     else:

@@ -30,7 +30,7 @@ class Team(NamedTuple):
     Attributes:
         n: their number.
         axes: their axes in the user's mesh.
-        is_simulated: whether they may stand for any axes with n shards.
+        is_simulated: whether they have no mesh.
     """
 
     n: int
@@ -38,16 +38,19 @@ class Team(NamedTuple):
     is_simulated: bool = False
 
     def axes_in(self, form: forms.ShardMap) -> dict[str, int]:
-        """Return the axes of a map that count the workers, with their sizes."""
+        """Return the axes of a map that count the workers, with their sizes.
+
+        If its mesh is not the workers', these are axes with n shards. Failing that, it
+        is one axis with several shards for each worker.
+        """
         sizes = form.mesh.shape
-        choices = [self.axes]
-        if self.is_simulated:
+        choices = [self.axes] if form.axes >= {*self.axes} else []
+        if self.is_simulated or not sizes.keys() >= {*self.axes}:
             entries = map(_names, itertools.chain(*form.in_specs))
             choices += [x[:k] for x in entries for k in range(1, len(x) + 1)]
-        for axes in choices:
-            if form.axes >= {*axes} and math.prod(sizes[a] for a in axes) == self.n:
-                return {a: sizes[a] for a in axes}
-        return {}
+        exact = [x for x in choices if math.prod(sizes[a] for a in x) == self.n]
+        finer = [x for x in choices if len(x) == 1 and sizes[x[0]] % self.n == 0]
+        return {a: sizes[a] for a in next(iter(exact + finer), ())}
 
     def is_mapped_in(self, closed: Any) -> bool:
         """Return whether a program has a ``shard_map`` over the workers."""
@@ -68,6 +71,7 @@ class OwnShard(NamedTuple):
         only_adds: whether its collectives over these axes are all sums or extremes.
         has_own_index: whether a shard's index only makes keys, so that the worker's
             index can stand for it.
+        shards: the number of a worker's shards, which is usually one.
         counts_all: whether a ``psum`` counts n times, and not once.
     """
 
@@ -77,7 +81,14 @@ class OwnShard(NamedTuple):
     problems: tuple[Problem | None, ...]
     only_adds: bool
     has_own_index: bool
+    shards: int = 1
     counts_all: bool = True
+
+    def needs_no_others(self, form: forms.ShardMap) -> bool:
+        """Return whether the other workers' shards need not be run at all."""
+        both = zip(divided_dimensions(form, self.sizes), self.is_own, strict=True)
+        holds_all = any(dim is not None and not is_own for dim, is_own in both)
+        return self.only_adds and self.has_own_index and not holds_all
 
 
 def divided_dimensions(

@@ -7,6 +7,7 @@ in which rows have met. Such an array holds n copies of a worker's rows.
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable, Iterator
 from fractions import Fraction
 from typing import Any
@@ -16,7 +17,7 @@ import numpy as np
 from jax.core import ShapedArray
 from jax.extend.core import DropVar, Literal, Var
 
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._exchange.dimensions import shape_of
 from bagua_jax.training._rows import kernels, pairs, shards
 from bagua_jax.training._rows.pairs import Problem, RowsMeet, Unpaired
@@ -28,7 +29,7 @@ _UNEVEN = Problem("cannot be divided into so few rows")
 def shrunk(
     reading: Reading, n: int, own: Callable[[], Any]
 ) -> tuple[forms.Body, list[Any]]:
-    """Return the program for 1/n of the rows, and its loops that stay whole.
+    """Return a worker's program, and the loops and products on copies.
 
     Args:
         reading: of the programs for all rows, and for twice as many.
@@ -118,6 +119,8 @@ class _Shrinker:
             is_own = map(tuple.__ne__, pairs.shapes(new), pairs.shapes(eqn))
             own = own._replace(is_own=tuple(is_own))
             form: Any = forms.nested(eqn)
+            if own.shards > 1 and not own.needs_no_others(form):
+                raise Unpaired(_UNEVEN)
             return forms.with_form(new, dataclasses.replace(form, own=own))
         if k in reading.inner:
             return self._nested(reading.inner[k], eqn, twin, new)
@@ -125,6 +128,8 @@ class _Shrinker:
             # Copies hold the parts of a concatenation in turn, and so have no seam.
             if eqn.primitive.name == "split" and eqn.params != twin.params:
                 raise Unpaired(_UNEVEN)
+            if eqn.primitive.name in kinds.CONTRACTIONS:
+                self.repeated.append(eqn)
             return self._on_copies(new)
         if pairs.shapes(new) == pairs.shapes(eqn):
             return new
@@ -146,8 +151,8 @@ class _Shrinker:
             form = dataclasses.replace(form, length=length)
         bodies = list(map(self.body, readings))
         if isinstance(form, forms.ShardMap):
-            inner = bodies[0].jaxpr, readings[0].few.jaxpr, readings[0].more.jaxpr
-            if _has_copies(inner[1], inner[2], inner[0]):
+            inside = _shares(bodies[0].jaxpr, readings[0].few.jaxpr)
+            if inside != _shares(new, eqn):
                 raise Unpaired(_UNEVEN)
         return forms.with_form(new, forms.with_bodies(form, bodies))
 
@@ -223,9 +228,15 @@ def _is_real(x: Any) -> bool:
 
 
 def _has_copies(whole: Any, double: Any, own: Any) -> bool:
-    """Return whether an equation or a jaxpr has rows that have stayed whole."""
+    """Return whether an equation has rows that have stayed whole."""
     shapes = zip(*map(pairs.shapes, (whole, double, own)), strict=True)
     return any(a != b and a == c for x in shapes for a, b, c in zip(*x, strict=True))
+
+
+def _shares(own: Any, whole: Any) -> list[Fraction]:
+    """Return a worker's share of each input and output of an equation or a jaxpr."""
+    both = zip(pairs.shapes(own), pairs.shapes(whole), strict=True)
+    return [Fraction(math.prod(a), math.prod(b) or 1) for a, b in both]
 
 
 def _accepts(eqn: Any, params: dict[str, Any]) -> bool:

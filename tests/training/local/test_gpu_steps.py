@@ -230,6 +230,20 @@ def test_a_worker_computes_only_its_own_rows(model):
     assert shapes and all(5 in shape and 4 not in shape[:2] for shape in shapes)
 
 
+@pytest.mark.release_except("2-2")
+@pytest.mark.parametrize(("n", "devices"), [(3, 1), (2, 2)])
+def test_a_map_may_have_a_mesh_of_its_own(n, devices):
+    def mixed(w, x):
+        return lax.pmean(squares((x + jnp.roll(x, 1, 0)) @ w, x), "all")
+
+    mesh, x = make_mesh((n, devices)), draw(2 * n * devices, T, D)
+    flat = make_mesh((n * devices,), ("all",))
+    loss = mapped(flat, mixed, (P(), P("all")), P())
+    plain, first = descent(lambda p, x: loss(p["w"], x)), {"params": PARAMS}
+    step = wrap(plain, mesh, batch_axes=0)
+    assert distance(step.average(step(first, x)[0]), plain(first, x)[0]) < 1e-5
+
+
 def test_a_step_for_one_worker_may_have_attention_in_a_map():
     def loss(attend, p, x):
         x = x + jnp.roll(x, 1, 0)
@@ -260,7 +274,7 @@ def test_a_shards_index_makes_each_workers_own_key():
 
 def in_chunks(size):
     def loss(p, x):
-        tokens = x[:, 1:].reshape(-1, D)
+        tokens = (x * p["gain"][None, None])[:, 1:].reshape(-1, D)
         padded = tokens
         if missing := -len(tokens) % size:
             padded = jnp.pad(tokens, ((0, missing), (0, 0)))

@@ -439,13 +439,21 @@ def test_rows_that_meet_are_refused_with_the_users_line(name):
 
 
 @pytest.mark.release_except("rolled")
-@pytest.mark.parametrize("name", MEETING)
+@pytest.mark.parametrize("name", [x for x in MEETING if x != "queue"])
 def test_a_built_in_size_hides_no_meeting(name):
     step = wrap(
         descent(of_one_size(MEETING[name], 6 * N)), N, EVERY_STEP, noise="equal"
     )
     with pytest.raises(ValueError, match="may meet only in sums"):
         step.init({"params": W}, draw(6 * N, 5))
+
+
+def test_a_length_that_the_workers_cannot_divide_runs_on_copies_with_a_warning():
+    plain = descent(of_one_size(MEETING["queue"], 2 * N))
+    state, own = {"params": W}, draw(2, 5)
+    with pytest.warns(UserWarning, match=r"dot_general at \S+test_law.py.*3 times"):
+        found = on_copies(plain, state, own)
+    assert off(found, plain(state, np.concatenate([own] * N))[0], state) < 1e-5
 
 
 @pytest.mark.parametrize("name", ["rolled", "contrastive", "edges", "first row"])

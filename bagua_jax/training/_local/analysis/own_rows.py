@@ -144,12 +144,11 @@ def _lawful(traced: Traced, traces: Traces, team: Team, carried: int) -> OwnStep
     except RowsMeet as error:
         raise _refusal(error, traces, team) from None
     for eqn in lawful.repeated[:1]:
-        loop: Any = forms.nested(eqn)
         warning.warn(
-            f"local_training: {team.n} workers cannot divide the {loop.length} "
-            f"iterations of the loop at {pairs.users_line([eqn])}, so each runs all of "
-            f"them on copies of its rows. The result is right, but that loop takes "
-            f"{team.n} times too long. Give it a multiple of {team.n} iterations."
+            f"local_training: {team.n} workers cannot divide the length of the "
+            f"{eqn.primitive.name} at {pairs.users_line([eqn])}, so each runs it on "
+            f"copies of its rows. The result is right, but that takes {team.n} times "
+            f"too long. Make the number of chunks or rows a multiple of {team.n}."
         )
     own = traced._replace(jaxpr=lawful.jaxpr)
     return OwnStep(own, lambda: traces.whole, lawful.totals, lawful.own_outputs)

@@ -147,6 +147,13 @@ _TRUTH_WORD = r"\b(label|clients|ignore|keep) *= *(\[([^\]]*,)? *)?(?i:on|yes) *
 
 _ROUNDS_OF_OUTER_MODEL = {"has_server": False, "was_scored_inside_a_round": True}
 
+_BLOCKWISE = {"algorithm.compressor": ("blockwise",)}
+_WITHOUT_FEEDBACK = "compressed_sgd", "diana", "marina", "ecd_psgd", "quantized_gossip"
+_WITH_A_CHOICE = (  # an unbiased compressor has no feedback in them by default
+    *("compressed_mean", "diloco", "streaming_diloco", "qadam"),
+    *("fedavg", "fedavgm", "fedadam", "fedyogi", "fedbuff"),
+)
+
 ROWS = (
     # --- 0.19 ---
     Correction(
@@ -177,6 +184,15 @@ ROWS = (
         "0.19",
         "an aggregator that tolerated no faulty worker, because it combined too few",
         {"aggregator_tolerates_nobody": True},
+    ),
+    Correction(
+        "0.19",
+        "blockwise without error feedback, whose blocks could hold a small array next "
+        "to a much larger one",
+        _BLOCKWISE | {_NAME: _WITHOUT_FEEDBACK},
+        _BLOCKWISE | {_NAME: Not(("qadam",)), "algorithm.error_feedback": "none"},
+        {"algorithm.compressor": r"^blockwise\b.*stochastic"}
+        | {_NAME: _WITH_A_CHOICE, "algorithm.error_feedback": Not("worker|owner|both")},
     ),
     # --- 0.18 ---
     Correction(

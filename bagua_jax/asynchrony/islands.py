@@ -336,7 +336,8 @@ class Island:
             outer_optimizer=outer_optimizer,
         )
         optimizer = outer_optimizer or _default_optimizer(rate, momentum)
-        averaged = exchange or averaging(
+        make_exchange = functools.partial(
+            averaging,
             "Island",
             compressor,
             "learners",
@@ -345,6 +346,11 @@ class Island:
             memory=memory,
             aggregator=aggregator,
             bucket_bytes=bucket_bytes,
+        )
+        averaged = exchange or make_exchange()
+        is_unbiased = compressor is not None and compressor.facts.unbiased
+        own_blocks = error_feedback == "none" or (
+            error_feedback == "auto" and is_unbiased
         )
         weighted = weighted and aggregator is None
         settings = run_facts.Settings(
@@ -367,6 +373,7 @@ class Island:
             is_default_exchange=not (exchange or aggregator or arithmetic),
             states_statistics=statistics is not None,
             possible_variance=None if statistics else model.possible_variance(params),
+            own_blocks=own_blocks,
         )
 
         self.steps = self.lost = self.refused = self._first_step = 0
@@ -382,7 +389,11 @@ class Island:
         self._awaited: Fragment | None = None  # whose exchange the steps wait for
         self._team = team_of(jax.tree.leaves(params), fragments + 1)
 
-        of_run = self._team.run(lambda: self._connect(store, secret, settings))
+        of_run, blocks_of_run = self._team.run(
+            lambda: self._connect(store, secret, settings)
+        )
+        if exchange is None and blocks_of_run != own_blocks:
+            averaged = make_exchange(own_blocks=blocks_of_run)
         self._make_fragments(
             params,
             model.marked(settings.arrays, of_run),
@@ -394,11 +405,15 @@ class Island:
 
     def _connect(
         self, store: Any, secret: bytes | None, settings: run_facts.Settings
-    ) -> list[int]:
-        """Open the store and check its facts; return the indices of its statistics."""
+    ) -> tuple[list[int], bool]:
+        """Open the store and check its facts.
+
+        Returns:
+            The indices of the run's statistics, and whether arrays have own blocks.
+        """
         self._store = open_store(store, secret)
         self._facts = run_facts.agree(self._store, settings)
-        return model.statistics_in(self._facts.arrays)
+        return model.statistics_in(self._facts.arrays), self._facts.schema["own_blocks"]
 
     def _make_fragments(
         self,

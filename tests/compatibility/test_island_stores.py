@@ -61,6 +61,24 @@ def test_a_new_default_does_not_join_a_store_with_the_old_one(tmp_path):
         Island(tmp_path / "four_bits", program.WEIGHTS, **options)
 
 
+@pytest.mark.parametrize("first", ["none", "worker"])
+def test_a_run_keeps_its_blocks_whatever_feedback_a_later_learner_has(tmp_path, first):
+    """With feedback, a run has the messages of all runs up to 0.18."""
+    params = [np.zeros(100, "f4"), np.zeros(20, "f4")]
+    move = np.linspace(-1, 1, 100, dtype="f4"), np.linspace(0, 1e-4, 20, dtype="f4")
+    options = {"compressor": compressors.blockwise(8, 128), "local_steps": 1}
+
+    def moved(feedback):
+        with Island(tmp_path, params, error_feedback=feedback, **options) as island:
+            pairs = zip(island.params, move, strict=True)
+            return island.step([x + step for x, step in pairs])
+
+    large, small = moved(first)
+    assert np.any(small) == (first == "none")
+    later, _ = moved("worker" if first == "none" else "none")
+    assert read_model(tmp_path, params)[0][-1] >= later[-1] > large[-1]
+
+
 def test_a_store_that_knows_no_statistics_refuses_to_select_some(tmp_path):
     models, store = unpack("b940e6ae", tmp_path), tmp_path / "statistics"
     like, options = program.STATISTICS, {"statistics": lambda x: x["batch_stats"]}

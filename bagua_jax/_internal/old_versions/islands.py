@@ -1,7 +1,8 @@
 """Give the blobs of an old store of islands today's form when they are read.
 
 Protocol 1 (bagua-jax 0.3) has no schema in its facts, and no step in its states. Up to
-0.16, the names of compressors leave out the defaults of that time.
+0.16, the names of compressors leave out the defaults of that time. Up to 0.18, the
+arrays of a message always share blocks.
 
 The blobs never change, because each message holds a hash of the stored facts.
 """
@@ -31,7 +32,7 @@ def todays_schema(
             protocol 1 takes its paths from them. Without them, positions are the paths.
     """
     if stored is not None:
-        return dict(stored)
+        return {"own_blocks": False, **stored}
     arrays = _unnamed_arrays(stated) if own_arrays is None else own_arrays
     # The name of a table does not state its values.
     is_custom = stated["weighted"] != "True" or stated["compressor"].startswith(
@@ -39,6 +40,7 @@ def todays_schema(
     )
     return {
         "arrays": [[path, dtype, shape, False] for path, dtype, shape, _ in arrays],
+        "own_blocks": False,
         "optimizer": [],
         "is_plain": False if is_custom else None,
     }

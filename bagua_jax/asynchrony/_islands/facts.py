@@ -51,6 +51,7 @@ class Settings(NamedTuple):
         states_statistics: whether the user has selected the statistics. Otherwise a
             learner takes those of the run.
         possible_variance: the path of an array for which a new run needs that.
+        own_blocks: whether a new run gives each array its own blocks.
     """
 
     arrays: Sequence[Array]
@@ -61,6 +62,7 @@ class Settings(NamedTuple):
     is_default_exchange: bool
     states_statistics: bool
     possible_variance: str | None
+    own_blocks: bool
 
 
 class Facts(NamedTuple):
@@ -70,8 +72,9 @@ class Facts(NamedTuple):
         data: the blob.
         stated: the text of each setting.
         schema: ``arrays``; ``optimizer``, the result of a probe, or ``None`` for the
-            default; and ``is_plain``, whether a reader can merge moves by the stated
-            settings, or ``None`` if it must find out.
+            default; ``is_plain``, whether a reader can merge moves by the stated
+            settings, or ``None`` if it must find out; and ``own_blocks``, as
+            ``averaging`` takes it.
     """
 
     data: bytes
@@ -221,6 +224,7 @@ def _encode(own: Settings) -> bytes:
     is_default = own.is_default_optimizer
     schema = {
         "arrays": own.arrays,
+        "own_blocks": own.own_blocks,
         "optimizer": None if is_default else _probe(own.optimizer, own),
         "is_plain": is_default
         and own.is_default_exchange

@@ -380,6 +380,7 @@ def _arithmetic(part: Any, is_statistic: bool, facts: Facts) -> OuterSteps | Non
             "learners",
             plan=None if compressor is None else "all_gather",
             bucket_bytes=facts.value("bucket_bytes"),
+            own_blocks=facts.schema["own_blocks"],
         )
         options = map(facts.value, ("outer_learning_rate", "outer_momentum"))
         optimizer = run_facts.default_optimizer(*options)

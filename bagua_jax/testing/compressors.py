@@ -247,7 +247,7 @@ def check_compressor(compressor: Compressor) -> Report:
     Example:
         >>> from bagua_jax import compressors
         >>> check_compressor(compressors.sign("l1"))
-        sign(l1): relative squared error 0.36 with 1.01 bits per element; form: none
+        sign(l1): relative squared error 0.37 with 1.01 bits per element; form: none
     """
     draws = functools.cache(lambda: _draw_errors(compressor))
 

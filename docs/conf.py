@@ -53,7 +53,7 @@ mathjax_path = "mathjax.js"
 
 SIDEBAR = {
     "Guide: your loop": "install your_script choose per_worker adopt local_training "
-    "checkpoints",
+    "kernels checkpoints",
     "Guide: experiments": "own_task one_gpu runs sweeps federated asynchrony theory",
     "Guide: your method": "own_compressor own_outer_optimizer own_algorithm",
     "Tutorials": "tutorials/first_transform tutorials/first_comparison "

@@ -66,7 +66,8 @@ def value_and_grad(
     Because of this rule, ``fun`` may return the loss of this worker's batch, its
     ``lax.pmean``, or a loss with synchronized statistics. ``jax.value_and_grad`` has no
     such rule: under ``shard_map`` it counts a loss that is equal on all workers once,
-    but outside of ``shard_map`` it counts the loss n times.
+    but outside of ``shard_map`` it counts the loss n times. And ``fun`` needs to know
+    nothing of ``shard_map``'s varying types: it may call kernels, or scan from zeros.
 
     Args:
         fun: the loss, ``fun(*args, **kwargs)``: a scalar, or ``(scalar, aux)``.

@@ -36,7 +36,8 @@ def local_training(
     A worker computes what the plain step would compute if all workers had its rows. So
     each sum over rows counts n times, and the step keeps the constants that it has for
     the whole batch. Masks, statistics, clipping and the optimizer are local to a
-    worker. Rows may meet only in sums, means and extremes; see ``written_for``.
+    worker. On the way to the state, rows may meet only in sums, means and extremes; see
+    ``written_for``.
 
     Adam and Lion normalize each worker's noisier gradient, and so move the model up to
     sqrt(n) times more slowly than in the plain step. Tune their learning rate again.
@@ -65,9 +66,12 @@ def local_training(
             ...], and nothing is sent. Their mean estimates the plain step's number,
             also for a sum or a count. ``"mean"`` averages them in every step, and joins
             those that have the rows of the batch, such as predictions. An output that
-            the loop passes in again needs ``"mean"``.
+            the loop passes in again needs ``"mean"``. One in which rows meet in another
+            way, such as a median, is the worker's own, and always stays [n, ...].
         noise: with ``"own"``, each worker has its own random draws if their key changes
-            from step to step; with ``"all"`` always; with ``"equal"`` never.
+            from step to step, except for noise that the step adds to a gradient or an
+            update, as in DP-SGD. With ``"all"`` it always has, and with ``"equal"``
+            never.
         batch_axes: the dimension along which inputs are divided. An integer applies to
             all inputs except scalars and keys. A tuple has an integer, ``None`` (not
             divided) or a tree of them for each input. By default, an input is divided
@@ -114,7 +118,8 @@ def local_training(
     Warns:
         UserWarning: if a random draw is equal on all workers, if the state is sharded
             over the workers' axis, if steps wait for the background in more than a
-            tenth of the time, or if ``params`` selects large frozen weights.
+            tenth of the time, if ``params`` selects large frozen weights, or if a part
+            of the step must run on copies of a worker's rows.
         RuntimeWarning: if a worker computes parameters that are not finite.
 
     Communication:
@@ -133,17 +138,26 @@ def local_training(
         that compute the model from their own copy, and would undo an exchange:
         ``cocob``, ``sam``, ``madgrad`` and ``mechanize``.
 
-        **The law** needs two traces of the step. A step that cannot be traced with the
-        whole batch runs as written. Micro-batches are made of a worker's own rows, so
-        the law holds for them up to the order of the batch: if each one stands for a
-        domain, give the domains an axis of their own. ``arange(B) / B``, as for
-        stratified times, covers its whole range on each worker. An extreme over rows is
-        that of the worker's rows. A callback is assumed to treat each row alone.
+        **The law** needs only that the step can be traced with the whole batch. One
+        that accepts only a worker's rows runs as written. Micro-batches are made of a
+        worker's own rows, so the law holds for them up to the order of the batch: if
+        each one stands for a domain, give the domains an axis of their own. A group
+        whose statistic flows back into its rows, such as the answers to a prompt, stays
+        whole on one worker, or is refused; in a loop, that concerns only statistics of
+        one number for each row. ``arange(B) / B``, as for stratified times, covers its
+        whole range on each worker. An extreme over rows is that of the worker's rows.
 
-        **A shard_map over the workers' axis** runs all its shards inside each of the n
-        workers, so a shard has n times fewer examples. Statistics of one shard are
-        therefore refused. To keep the shards, and for experts, put the workers on a
-        mesh axis that the step does not name, and pass ``written_for="worker"``.
+        **Kernels and callbacks** are assumed to treat each row alone, and to add up the
+        gradient of a weight. One that reduces the rows in the forward pass gets n
+        copies of a worker's rows, at n times its cost. So does one that has the size of
+        the whole batch built in, and a loop over chunks whose number n does not divide.
+
+        **A shard_map over the workers' axis** runs each worker's own shard once. Its
+        rows may meet in any way. A ``psum`` over that axis counts n times, and other
+        collectives over it may move weights, but no rows. With
+        ``written_for="worker"``, a worker divides its rows into all shards again, if
+        they are enough. For experts that exchange tokens, put the workers on a mesh
+        axis that the step does not name, and pass ``written_for="worker"``.
 
         **Statistics** among ``params`` are averaged without the outer optimizer and
         without compression: each ``nnx.BatchStat``, and all arrays that the traced step

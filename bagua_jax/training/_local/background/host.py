@@ -12,6 +12,7 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import warning
+from bagua_jax._internal.patches import cpu_backend
 from bagua_jax.primitives import collectives
 from bagua_jax.processes import _leaving, _own_devices, joining
 from bagua_jax.training._local.arrays import placing, transfers
@@ -62,14 +63,8 @@ def handshake(host: Mesh) -> jax.Array:
 
 
 def _cpus(mesh: Mesh, counts: collections.Counter) -> list:
-    try:
-        cpus, count = jax.devices("cpu"), max(counts.values())
-    except RuntimeError:
-        raise ValueError(
-            "JAX needs its CPU backend, but the platforms are "
-            f"{jax.config.values['jax_platforms']!r}. Add it, as in "
-            "JAX_PLATFORMS=cuda,cpu."
-        ) from None
+    cpus = cpu_backend.devices()
+    count = max(counts.values())
     if set(counts) == {jax.process_index()}:
         return _own_devices.of_this_process(count)
     if len(counts) == jax.process_count():

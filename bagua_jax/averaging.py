@@ -39,7 +39,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import buckets, primitives
-from bagua_jax._internal import checks, precision
+from bagua_jax._internal import checks, precision, replication
 from bagua_jax._internal.robustness import tolerates_nobody
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.workarounds.contexts import TraceContext
@@ -462,7 +462,7 @@ class _Exchange:
                 return (), error, owner, codec
             self.check_length(x.size)
             # Derive the same key as in a compiled step.
-            own_key = jax.random.fold_in(key, worker)
+            own_key = replication.key_of(key, worker)
             payload, error, codec = encoded_with_error(
                 own.compressor, own_key, x, error, codec
             )
@@ -473,7 +473,7 @@ class _Exchange:
         message, unsent, codec = self._each_bucket(
             compress, layout, tree, old, codec, key, ()
         )
-        own_key = jax.random.fold_in(key, worker)
+        own_key = replication.key_of(key, worker)
         return message, self.memory.keep(old, unsent, exchanges, own_key, None), codec
 
     def mean(self, messages, weights=None, *, like):

@@ -28,6 +28,7 @@ from bagua_jax._internal.local_steps import (
     UnequalSteps,
     true_model,
 )
+from bagua_jax._internal.replication import key_of
 from bagua_jax.primitives import AxisName
 
 # These separate the keys of clients from each other's, and from those of the task.
@@ -162,7 +163,7 @@ class Client:
     @property
     def key(self) -> jax.Array:
         """A PRNG key that is new for each client and step."""
-        of_client = jax.random.fold_in(self._round_key(_OWN_STREAM), self.id)
+        of_client = key_of(self._round_key(_OWN_STREAM), self.id)
         return jax.random.fold_in(of_client, self.position)
 
     @property

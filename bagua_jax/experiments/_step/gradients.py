@@ -119,7 +119,7 @@ def stateful_gradient(
         if state is None:
             return *compute(params, batch, None, None)[0], None
         later, now = jax.random.split(jax.random.wrap_key_data(state.key))
-        own = jax.random.fold_in(now, worker)
+        own = replication.key_of(now, worker)
         means, model = compute(params, batch, state.model, own)
         return *means, TaskState(jax.random.key_data(later), model)
 

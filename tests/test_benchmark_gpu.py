@@ -38,7 +38,7 @@ def test_the_ways_that_are_timed_have_equal_results():
 @pytest.mark.release_except("exchange=-learned bias")
 @pytest.mark.parametrize(
     ("way", "layer"),
-    [x for x in product(attention.WAYS, attention.OPTIONS) if x != attention.REFUSED],
+    list(product(attention.WAYS, attention.OPTIONS)),
 )
 def test_simulated_workers_take_cudnn_through_each_way_in(way, layer, monkeypatch):
     cudnn_on_cpu.install(monkeypatch.setattr)

@@ -206,6 +206,7 @@ INTERNALS = {
         "training._local.inner_maps",
         "training._local.analysis.own_rows",
         "training._local.analysis.marks",
+        "training._local.analysis.noise",
         "training._local.analysis.sources",
         "training._local.analysis.uses",
         "training._local.worker",

@@ -93,8 +93,6 @@ WAYS = {
     "local_training": _local,
     "local_training for a worker": functools.partial(_local, written_for="worker"),
 }
-REFUSED = "local_training", "learned bias"
-"""It cannot tell that the kernel only adds up the rows' gradients of the bias."""
 WAYS_ON_A_MESH = WAYS | {"FSDP": functools.partial(_exchanged, fsdp=True)}
 
 

@@ -65,7 +65,4 @@ def _with_cudnn(
 
     for layer in layers:
         for name, way in ways.items():
-            if (name, layer) == attention.REFUSED:
-                yield not_run(f"{name}, {layer}", 'it needs written_for="worker"')
-            else:
-                yield tried(f"{name}, {layer}", judge, way, layer)
+            yield tried(f"{name}, {layer}", judge, way, layer)

@@ -81,7 +81,7 @@ def test_a_command_finds_the_first_program_of_its_page(folder, name, module):
         (folder / file).write_text(text)
     (command,) = page.of("bash")
     assert bagua_jax(f"{command.text} --no-figures") == 0
-    assert len(load(next((folder / "runs").iterdir()))) == 2
+    assert len(load(next((folder / "runs").glob("*/")))) == 2
 
 
 @pytest.mark.release

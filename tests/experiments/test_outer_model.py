@@ -62,8 +62,9 @@ OUTER = [
     DILOCO,
     "diloco(local_steps=4, compressor=blockwise(4))",
     *(f"{x}(local_steps=4)" for x in "eager_diloco edit noloco sparse_loco".split()),
-    *(f"{x}(local_steps=4)" for x in "fedavgm fedadam scaffold slowmo".split()),
-    "fedprox(local_steps=4, mu=0.1)",
+    *(f"{x}(local_steps=4)" for x in "fedavgm scaffold slowmo".split()),
+    "fedadam(local_steps=4, outer_learning_rate=0.03)",
+    "fedprox(local_steps=4, proximal=0.1)",
     "streaming_diloco(local_steps=4, fragments=1)",
 ]
 
@@ -194,7 +195,7 @@ STREAMING = "streaming_diloco(local_steps=4, fragments=1, staleness=2)"
 @pytest.mark.parametrize("sigma", [0.0, 1e-4])
 def test_theory_predicts_the_model_that_is_scored(lab, name, sigma):
     problem = theory.quadratic(4, [[0.5], [1.0], [1.0], [2.0]], zeta=1.0, sigma=sigma)
-    run = train(lab, name, 11, problem, batch_size=4 if sigma else "full")
+    run = train(lab, name, 11, problem, batch_size=1 if sigma else "full")
     for key in "eval/gap", "consensus/distance_sq":
         measured = [record[key] for record in run.metrics]
         predicted = [record[key] for record in run.theory()]
@@ -206,7 +207,7 @@ def test_a_proved_bound_is_that_of_the_last_exchange(lab):
     pytest.importorskip("cvxpy")
     problem = theory.quadratic(4, [[0.5], [1.0], [1.0], [2.0]], zeta=1.0, sigma=0.0)
     run = train(lab, "scaffold(local_steps=2)", 7, problem, batch_size="full")
-    bounds = [record["eval/distance_to_optimum"] for record in run.bound()]
+    bounds = [record["eval/distance_to_optimum"] for record in run.theory(proved=True)]
     assert (np.flatnonzero(np.diff(bounds)) + 1).tolist() == [2, 4, 6]
     assert all(np.array(bounds) >= [x["eval/distance_to_optimum"] for x in run.metrics])
 
@@ -218,4 +219,4 @@ def test_a_bound_on_the_mean_is_refused_for_another_outer_model(lab):
     name = "streaming_diloco(local_steps=2, fragments=1, outer_momentum=0.0)"
     run = train(lab, name, 7, problem, batch_size="full", workers=2)
     with pytest.raises(ConfigError, match="of its outer model"):
-        run.bound()
+        run.theory(proved=True)

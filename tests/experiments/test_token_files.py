@@ -176,7 +176,7 @@ def test_an_edit_of_large_files_is_noticed_without_reading_them(lab, monkeypatch
 @pytest.mark.parametrize(
     "fields",
     [{"sharding": "dirichlet(0.5)"}, {"sharding": "shards(2)"}, {"where": "devices"}]
-    + [{"participation": 2}, {"batch_size": "full"}, {"accumulate": 2}]
+    + [{"participation": 2}, {"batch_size": "full", "workers": 5}, {"accumulate": 2}]
     + [{"local_epochs": 1, "rounds": 1, "algorithms": ["fedavg"]}],
     ids=lambda fields: "-".join(map(str, fields.values())),
 )

@@ -233,7 +233,7 @@ def test_a_large_model_needs_the_activations_of_one_worker(loss, form):
         algorithm = algorithms.diloco(axis_name="workers", local_steps=3)
         init, step = step_of(LOSSES[loss], algorithm, form)
         params = jax.ShapeDtypeStruct((32, 32), jnp.float32)
-        x = jax.ShapeDtypeStruct((n, 4096, 32), jnp.float32)
+        x = jax.ShapeDtypeStruct((n, 8192, 32), jnp.float32)
         state = jax.eval_shape(workers.spmd(init), params)
         specs = workers.specs(init, params), workers.spec
         compiled = workers.spmd(step, specs).lower(state, x).compile()

@@ -212,11 +212,30 @@ def test_a_proved_bound_is_that_of_the_last_exchange(lab):
     assert all(np.array(bounds) >= [x["eval/distance_to_optimum"] for x in run.metrics])
 
 
+@algorithm("weight", "local steps")
+def lagging(*, axis_name, local_steps=1):
+    """Average in every step, which has a proof, and keep an outer model behind."""
+
+    def init(x):
+        return {"theta": weights.worker_copy(x, axis_name)}
+
+    def step(x, state, plan, client):
+        def talk(x, old):
+            mean = client.mean(x)
+            return mean, optax.tree.scale(0.5, optax.tree.add(old, mean))
+
+        x, new = client.at_end(talk, x, state["theta"])
+        return x, {"theta": new}
+
+    return weights.transform(
+        "lagging", init, step, axis_name, local_steps=local_steps, model_copy="theta"
+    )
+
+
 @pytest.mark.release
 def test_a_bound_on_the_mean_is_refused_for_another_outer_model(lab):
     pytest.importorskip("cvxpy")
     problem = theory.quadratic(2, [[1.0], [2.0]], zeta=0.0, sigma=0.0)
-    name = "streaming_diloco(local_steps=2, fragments=1, outer_momentum=0.0)"
-    run = train(lab, name, 7, problem, batch_size="full", workers=2)
+    run = train(lab, lagging, 7, problem, batch_size="full", workers=2)
     with pytest.raises(ConfigError, match="of its outer model"):
         run.theory(proved=True)

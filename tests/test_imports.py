@@ -211,6 +211,7 @@ INTERNALS = {
         "training._local.analysis.uses",
         "training._local.worker",
         "training._per_worker.growth",
+        "training._per_worker.home_mesh",
         "training._per_worker.mistakes",
         "training._per_worker.phases",
         "training._per_worker.reductions",

@@ -39,11 +39,9 @@ def data_parallel(
         mesh: your own mesh; XLA handles its other axes as it does under ``jax.jit``.
         axis: the workers' mesh axis (or two axes), over which batches are sharded.
         init: makes the state, such as ``lambda params: (params, tx.init(params))``. The
-            step then has a function ``init``. It is only needed if the step is a
-            ``lax.scan`` over steps and some of its state differs between workers; an
-            error then tells you to pass it. ``step.init(params, inputs=(x, y))``, with
-            examples of the step's other arguments, returns a state with the structure
-            that it has after a step, to restore a checkpoint.
+            step then has a function ``init``. ``step.init(params, inputs=(x, y))``,
+            with examples of the step's other arguments, returns a state with the
+            structure that it has after a step, to restore a checkpoint.
         in_specs: specs of the arguments after the state: one spec, or a tuple with a
             spec or a tree of specs (a prefix) for each. ``P(axis)``: a batch [B, ...],
             of which each worker has B / n rows; ``P()``: equal on all workers;
@@ -137,14 +135,8 @@ def data_parallel(
                         f"{error}\n\n"
                         "data_parallel: a loop or a branch in the step starts with "
                         "values that are equal on all workers, and ends with values "
-                        "that differ. If it is in an optimizer before an exchange, "
-                        f"write bagua_jax.local(optimizer, {axis!r}) in the chain. "
-                        "If it sums gradients, start it from "
-                        f"jnp.zeros_like(bagua_jax.worker_local(params, {axis!r})) "
-                        "instead of zeros_like(params). If it carries the state "
-                        "through steps, pass data_parallel(mesh, axis=..., init=lambda "
-                        "params: (params, tx.init(params))), and make the state with "
-                        f"{name}.init(params)."
+                        "that differ. If it holds a collective, let its condition be "
+                        f"equal on all workers, as after jax.lax.pmean(x, {axis!r})."
                     )
                     for note in getattr(error, "__notes__", ()):
                         cure.add_note(note)

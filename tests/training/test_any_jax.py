@@ -156,8 +156,7 @@ def test_local_steps_refuse_an_unknown_primitive_with_a_draw():
     with pytest.raises(ValueError, match="'successor'.*noise=.equal."):
         _check_local_steps(_scan, written_for="worker")
     _check_local_steps(_scan, noise="equal", written_for="worker")
-    with pytest.raises(ValueError, match='successor.*written_for="worker"'):
-        _check_local_steps(_scan, noise="equal")  # its sums cannot be changed
+    _check_local_steps(_scan, noise="equal")  # on copies: its sums cannot be changed
 
 
 @pytest.mark.release_except("jit-today")

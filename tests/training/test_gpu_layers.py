@@ -9,9 +9,9 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from jax.experimental.custom_partitioning import custom_partitioning
-from jax.sharding import NamedSharding
+from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
-from local_steps import draw, make_mesh, put
+from local_steps import distance, draw, make_mesh, put
 
 import bagua_jax
 from bagua_jax import Workers, algorithms, compressors
@@ -176,6 +176,39 @@ def test_a_layer_gives_the_gradient_of_one_device(model, way, monkeypatch):
     limit = 0.02 if way in ("8 bits", "FSDP") else 0.005
     for a, b in zip(*map(jax.tree.leaves, jax.device_get((found, right))), strict=True):
         assert np.linalg.norm(a - b) < limit * np.linalg.norm(b)
+
+
+@pytest.mark.release_except("library-local")
+@pytest.mark.parametrize("way", ["local", "background", "data_parallel"])
+@pytest.mark.parametrize("model", ["causal", "library"])
+def test_a_kernel_runs_on_a_mesh_with_explicit_axes(model, way, monkeypatch):
+    cudnn_on_cpu.install(monkeypatch.setattr)
+    params, loss = MODELS[model]()
+    explicit = mesh(kind=AxisType.Explicit)
+
+    def descend(params, batch, grad=jax.grad(loss)):
+        return jax.tree.map(jnp.subtract, params, grad(params, batch))
+
+    def averaged(params, batch):
+        grads = bagua_jax.grad(loss, "data")(params, batch)
+        return MEAN.update(grads, MEAN.init(params))[0]
+
+    if way == "data_parallel":
+        wrap = bagua_jax.data_parallel(explicit, axis="data")
+        step = wrap(functools.partial(descend, grad=averaged))
+    else:
+        step = bagua_jax.local_training(
+            descend,
+            algorithms.local_sgd(local_steps=1, axis_name="data"),
+            Workers.on(explicit, "data"),
+            params=lambda params: params,
+            batch_axes=0,
+            background=way == "background",
+        )
+    state = step(step(put(params, explicit, P()), BATCH), BATCH)
+    found = state if way == "data_parallel" else step.average(state)
+    assert jax.tree.leaves(found)[0].sharding.mesh == explicit
+    assert distance(found, descend(descend(params, BATCH), BATCH)) < 1e-3
 
 
 @pytest.mark.parametrize("is_integer", [False, True])

@@ -377,8 +377,7 @@ def test_the_error_for_summing_gradients_in_a_scan_names_the_right_initial_carry
 
         return float(step(jnp.zeros(()), jnp.arange(16.0).reshape(2, 8)))
 
-    with pytest.raises(ValueError, match=r"start it from jnp.zeros_like\(bagua_jax.w"):
-        run(jnp.zeros_like)
+    assert run(jnp.zeros_like) == 15
     own = lambda p: jnp.zeros_like(bagua_jax.worker_local(p, "data"))  # noqa: E731
     assert run(own) == 15
 

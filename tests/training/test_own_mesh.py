@@ -144,7 +144,7 @@ def test_a_gossip_keeps_a_model_for_each_worker():
 def test_an_eager_state_trains_like_one_from_step_init():
     """The results are equal even for an optimizer that branches on the step count.
 
-    A step that contains a scan raises an error that asks for ``init=``.
+    So are those of a step that scans over steps.
     """
     mesh = grid("Auto", (4,), ("data",))
     tx = one_bit_adam(1e-3, axis_name="data", warmup_steps=2)
@@ -158,8 +158,8 @@ def test_an_eager_state_trains_like_one_from_step_init():
         )
 
     scan = bagua_jax.data_parallel(mesh, axis="data")(scan)
-    with pytest.raises(ValueError, match=r"data_parallel: .*init=lambda params"):
-        run(mesh, scan, (start, tx.init(start)))
+    (scanned, _), _ = run(mesh, scan, (start, tx.init(start)))
+    np.testing.assert_allclose(scanned["in"], eager["in"], atol=1e-6)
     init = lambda p: (p, tx.init(p))  # noqa: E731
     step = bagua_jax.data_parallel(mesh, axis="data", init=init)(train_step(tx))
     with pytest.raises(ValueError, match=r"make the state with step.init"):

@@ -343,12 +343,6 @@ def has_effects(eqn: Any) -> bool:
     return any(type(effect).__name__ != "NamedAxisEffect" for effect in eqn.effects)
 
 
-def has_callback(jaxpr: Any) -> bool:
-    """Return whether an open jaxpr calls Python, also to print."""
-    names = (eqn.primitive.name for eqn in all_equations(jaxpr))
-    return any("callback" in name or name == "debug_print" for name in names)
-
-
 def label(eqn: Any) -> str | None:
     """Return the name of a ``checkpoint_name``; ``None`` for other equations.
 

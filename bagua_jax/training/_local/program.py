@@ -18,7 +18,7 @@ from bagua_jax.training._local.arrays import placing, trees
 from bagua_jax.training._local.endings import NO_TAPE
 from bagua_jax.training._local.state.layout import Arrays, Layout
 from bagua_jax.training._local.worker import Worker
-from bagua_jax.training._per_worker import simulating
+from bagua_jax.training._per_worker import home_mesh, simulating
 
 
 class Program:
@@ -75,20 +75,23 @@ class Program:
             if differs and (trace_whole is None or k in own_outputs)
         ]
         home = None if layout.home is layout.workers.mesh else layout.home
+        is_moved = home is not None and home_mesh.needs_one_mesh(traced.jaxpr.jaxpr)
+        home = None if is_moved else home
         self.jitted = self._jit(donate, home, exchanges=True)
         self.alone = self._jit(donate, home, exchanges=False)
-        self.keeping = _Keeping(self.alone, layout, donate)
+        self.keeping: Any = _Keeping(self.alone, layout, donate)
+        if is_moved:
+            self.jitted = _Moving(self.jitted, layout, inputs)
+            self.alone = _Moving(self.alone, layout, inputs)
+            self.keeping = _Moving(self.keeping, layout, inputs)
         self._on_auto_axes = {x: self._jit(donate, None, x) for x in (False, True)}
 
     def debug(self, arrays: Arrays, inputs: list, *, exchanges: bool) -> tuple:
         """Run under JAX's flags for debugging, which need all arrays on one mesh."""
-        layout = self._layout
         run = debugging.watched(
             self._on_auto_axes[exchanges], not_finite.before_undoing
         )
-        inputs = list(map(placing.put, inputs, [x.sharding for x in self.inputs]))
-        arrays, others, failed = run(layout.put(arrays), inputs)
-        return layout.to_home(arrays), others, failed
+        return _Moving(run, self._layout, self.inputs)(arrays, inputs)
 
     def _jit(self, donate: bool, home: Any, exchanges: bool) -> Any:
         workers = self._layout.workers
@@ -214,6 +217,30 @@ class Program:
         stored = fusion.stored([arrays[k] for k in places], on="cpu", is_private=True)
         own = dict(zip(places, stored, strict=True))
         return [own.get(k, x) for k, x in enumerate(arrays)]
+
+
+class _Moving:
+    """Runs a program ``(arrays, inputs)`` that needs them on the workers' own mesh."""
+
+    def __init__(self, program: Any, layout: Layout, inputs: list[Input]):
+        self._program = program
+        self._layout = layout
+        self._shardings = [x.sharding for x in inputs]
+
+    def __call__(self, arrays: Arrays, inputs: list) -> tuple:
+        arrays, others, failed = self._program(*self._moved(arrays, inputs))
+        return self._layout.to_home(arrays), others, failed
+
+    def lower(self, arrays: Arrays, inputs: list) -> jax.stages.Lowered:
+        """Lower the program."""
+        return self._program.lower(*self._moved(arrays, inputs))
+
+    def trace(self, arrays: Arrays, inputs: list) -> jax.stages.Traced:
+        """Trace the program."""
+        return self._program.trace(*self._moved(arrays, inputs))
+
+    def _moved(self, arrays: Arrays, inputs: list) -> tuple[Arrays, list]:
+        return self._layout.put(arrays), list(map(placing.put, inputs, self._shardings))
 
 
 class _Keeping:

@@ -12,7 +12,7 @@ import jax
 from jax.sharding import Mesh
 
 from bagua_jax._internal import debugging, mesh_axes
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, kinds
 from bagua_jax.training._per_worker import meshes
 
 
@@ -25,6 +25,19 @@ def of(workers: Any) -> Mesh | None:
     if not isinstance(users, Mesh) or users is workers.mesh:
         return None
     return users if mesh_axes.is_explicit(users) or _is_set(users) else None
+
+
+def needs_one_mesh(jaxpr: Any) -> bool:
+    """Return whether JAX may refuse a program whose arrays are on another mesh.
+
+    It does for callbacks, and for kernels with ``custom_partitioning``, like cuDNN's.
+    """
+    return any(
+        eqn.primitive.name.startswith("debug_")
+        or not (kinds.is_ordinary(eqn) or isinstance(forms.nested(eqn), forms.Kernel))
+        for eqn in forms.all_equations(jaxpr)
+        if not eqn.primitive.name.startswith(("random_", "rng_"))
+    )
 
 
 def _is_set(mesh: Mesh) -> bool:
@@ -63,8 +76,8 @@ def jit(
         if any(t.memory_space == jax.memory.Space.Host for t in types):
             return general  # its move between the meshes also loads offloaded arrays
         traced = jax.jit(retyping, **options).trace(*args)
-        if forms.has_callback(traced.jaxpr.jaxpr):
-            return general  # JAX cannot lower it in a program with two meshes
+        if needs_one_mesh(traced.jaxpr.jaxpr):
+            return general
         shardings = shardings_of(args[0], traced.out_info)
         return jax.jit(retyping, out_shardings=shardings, **options)
 

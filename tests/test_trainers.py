@@ -40,6 +40,16 @@ def test_a_trainer_keeps_its_losses_sends_less_and_resumes(
     assert row["edits"] == len(case.edits)
 
 
+@pytest.mark.release
+def test_a_trainer_runs_with_one_row_for_each_device(load, tmp_path):
+    for module in "orbax.checkpoint", "flax.nnx":
+        pytest.importorskip(module, exc_type=ImportError)
+    log = tmp_path / "log"
+    rows, finished = load("__main__").measure(sys.executable, "nnx", "one_row", log)
+    assert finished, log.read_text()
+    assert [(row["rows"], load("tables").faults(row)) for row in rows] == [(1, [])]
+
+
 def double(x):
     return 2 * x
 
@@ -68,6 +78,7 @@ def test_an_edit_applies_for_a_while_and_fails_loudly(load):
         ("exchange", "resume_error", 1e-7),
         ("exchange", "warnings", ["not compressed"]),
         ("local", "loop_error", 1e-3),
+        ("one_row", "loop_error", 1e-3),
         ("local", "rival_error", 1e-3),
         ("local", "bytes_outside_exchanges", 1e5),
     ],
@@ -86,10 +97,11 @@ def test_powersgd_must_keep_sharded_feedback_and_learn(load, change):
     assert faults(row) == [] and len(faults(row | change)) == 1
 
 
-@pytest.mark.parametrize("table", ["exchange", "local"])
+@pytest.mark.parametrize("table", ["exchange", "local", "one_row"])
 def test_the_page_shows_the_results_of_all_trainers(load, table):
-    assert RESULTS[table].keys() == load("__main__").ENVIRONMENTS.keys()
     page = (ROOT / "benchmarks/trainers/README.md").read_text("utf-8")
+    missing = [k for k in load("__main__").ENVIRONMENTS if k not in RESULTS[table]]
+    assert not missing or f"no result for {' or '.join(missing)}." in page
     assert load("tables").markdown(table, RESULTS[table]) in page
 
 

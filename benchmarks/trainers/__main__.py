@@ -1,6 +1,6 @@
-"""Run `exchange=` and `local_training` in published trainers, and print two tables.
+"""Run `exchange=` and `local_training` in published trainers, and print tables.
 
-    python -m benchmarks.trainers [TRAINER ...] [--tables exchange local]
+    python -m benchmarks.trainers [TRAINER ...] [--tables exchange local one_row]
 
 The environments take 7 GB. MaxText, levanter, kauldron and tunix need different
 versions, so each gets an environment with the pinned packages of `requirements/`; these

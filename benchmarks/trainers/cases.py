@@ -66,9 +66,11 @@ def place(tree: Any, mesh: jax.sharding.Mesh, *spec: Any) -> Any:
     return jax.device_put(tree, NamedSharding(mesh, P(*spec)))
 
 
-def tokens(step: int, rows: int = ROWS) -> np.ndarray:
+def tokens(step: int, rows: int | None = None) -> np.ndarray:
     """Return the batch of a step: sequences that count upwards, so there is a rule."""
-    first = np.random.default_rng(step).integers(VOCABULARY // 2, size=(rows, 1))
+    first = np.random.default_rng(step).integers(
+        VOCABULARY // 2, size=(rows or ROWS, 1)
+    )
     return np.int32(first + np.arange(POSITIONS))
 
 

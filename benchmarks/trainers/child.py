@@ -41,12 +41,15 @@ def main(name: str, table: str, output: str, *numbers: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         os.environ.update(OFFLINE | SETTINGS, MARIN_PREFIX=folder, KERAS_HOME=folder)
         os.environ.setdefault("JAX_COMPILATION_CACHE_DIR", f"{folder}/compiled")
-        driver = importlib.import_module(f"benchmarks.trainers.in_{name}")
         measure = importlib.import_module("benchmarks.trainers.measure")
+        kind, row_of = measure.TABLES[table]
+        if table == "one_row":  # before the driver, which reads it when it is imported
+            measure.cases.ROWS = measure.cases.DEVICES
+        driver = importlib.import_module(f"benchmarks.trainers.in_{name}")
         versions = {k: metadata.version(k) for k in (PACKAGES.get(name, name), "jax")}
-        for k, case in enumerate(getattr(driver, table.upper())):
+        for k, case in enumerate(getattr(driver, kind)):
             if not numbers or str(k) in numbers:
-                row = getattr(measure, f"{table}_row")(case, Path(folder, str(k)))
+                row = row_of(case, Path(folder, str(k)))
                 with open(output, "a") as file:
                     print(json.dumps(row | {"versions": versions}), file=file)
 

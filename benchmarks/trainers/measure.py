@@ -60,12 +60,7 @@ def exchange_row(case: Exchange, folder: Path) -> dict:
 
 def local_row(case: Local, folder: Path) -> dict:
     """Run a trainer with `local_training`, as a loop, and with its own DiLoCo."""
-    expected: list[float] = []
-    loop = functools.partial(Loop, workers=case.workers, losses=expected)
-    with edited([case.oracle], {"Loop": loop}):
-        plain = case.train(new(folder, "loop"), STEPS)
-    names = {"bagua_jax": bagua_jax, "diloco": diloco}
-    names |= {"save_workers": save_workers, "restore_workers": restore_workers}
+    plain, names = as_a_loop(case, folder), local_names()
     with edited(case.edits, names):
         run, facts = with_resume(case, folder)
     nodes = case.worker_of or blocks(case.workers)
@@ -81,7 +76,7 @@ def local_row(case: Local, folder: Path) -> dict:
     rival = case.rival and case.rival(new(folder, "rival"), STEPS)
     return facts | {
         "workers": f"{case.workers} x {cases.DEVICES // case.workers}",
-        "loop_error": distance(expected[:STEPS], run.losses),
+        "loop_error": distance(plain.losses, run.losses),
         "background_error": background,
         "rival_error": rival and distance(rival.losses, run.losses),
         "plain_bytes": assumed_count(plain.compiled).bytes_between(nodes),
@@ -92,14 +87,55 @@ def local_row(case: Local, folder: Path) -> dict:
     }
 
 
+def short_row(case: Local, folder: Path) -> dict:
+    """Run a trainer once with `local_training`, and once as a loop."""
+    plain = as_a_loop(case, folder)
+    with edited(case.edits, local_names()):
+        run, facts = watched(case, folder)
+    return facts | {
+        "workers": f"{case.workers} x {cases.DEVICES // case.workers}",
+        "rows": cases.ROWS // case.workers,
+        "loop_error": distance(plain.losses, run.losses),
+    }
+
+
+# Of each table: the drivers' list of cases, and what measures one of them.
+TABLES = {
+    "exchange": ("EXCHANGE", exchange_row),
+    "local": ("LOCAL", local_row),
+    "one_row": ("LOCAL", short_row),
+}
+
+
+def as_a_loop(case: Local, folder: Path) -> Run:
+    """Run the trainer's unchanged step once for each worker."""
+    losses: list[float] = []
+    loop = functools.partial(Loop, workers=case.workers, losses=losses)
+    with edited([case.oracle], {"Loop": loop}):
+        run = case.train(new(folder, "loop"), STEPS)
+    return run._replace(losses=losses[:STEPS])
+
+
+def local_names() -> dict:
+    """Return the names that the edits for local steps use."""
+    names = {"bagua_jax": bagua_jax, "diloco": diloco}
+    return names | {"save_workers": save_workers, "restore_workers": restore_workers}
+
+
 def with_resume(case: Exchange | Local, folder: Path) -> tuple[Run, dict]:
     """Run all steps at once, and again with a stop in the middle."""
-    train = case.train
+    whole, facts = watched(case, folder)
+    first = case.train(new(folder, "resumed"), SAVED)
+    rest = case.train(folder / "resumed", STEPS)
+    error = distance(whole.losses, first.losses + rest.losses)
+    return whole, facts | {"resume_error": error}
+
+
+def watched(case: Exchange | Local, folder: Path) -> tuple[Run, dict]:
+    """Run all steps, and collect this library's warnings."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        whole = train(new(folder, "whole"), STEPS)
-    first = train(new(folder, "resumed"), SAVED)
-    rest = train(folder / "resumed", STEPS)
+        whole = case.train(new(folder, "whole"), STEPS)
     ours = ("value_and_grad:", "grad:", "exchanged:", "local_training:")
     ours += ("exchange_state:", "powersgd:", "sharded:", "stacked:")
     texts = {str(w.message) for w in caught if str(w.message).startswith(ours)}
@@ -107,7 +143,6 @@ def with_resume(case: Exchange | Local, folder: Path) -> tuple[Run, dict]:
         "name": case.name,
         "edits": sum(edit.counts for edit in case.edits),
         "losses": whole.losses,
-        "resume_error": distance(whole.losses, first.losses + rest.losses),
         "warnings": sorted(texts),
     }
 

@@ -3,8 +3,6 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
 from benchmarks.trainers.cases import LOCAL_STEPS, OUTER_MOMENTUM, OUTER_RATE
 
@@ -72,15 +70,13 @@ class Loop:
         return jax.tree.map(lambda x: new.get(id(x), x), state)
 
     def rows(self, x, worker: int):
-        """Return a worker's part of an input, along the dimension that is sharded."""
+        """Return an input in which every worker's part is a copy of this worker's."""
         if not isinstance(x, jax.Array) or x.sharding.is_fully_replicated:
             return x
         shard = x.sharding.shard_shape(x.shape)
         [axis] = np.flatnonzero(np.not_equal(shard, x.shape))
         own = np.split(np.asarray(x), self.workers, axis)[worker]
-        divides = own.shape[axis] * shard[axis] % x.shape[axis] == 0
-        whole = NamedSharding(x.sharding.mesh, P())
-        return jax.device_put(own, x.sharding if divides else whole)
+        return jax.device_put(np.concatenate([own] * self.workers, axis), x.sharding)
 
 
 def copy(tree):

@@ -1,4 +1,4 @@
-"""The two tables, and the limits that their rows must keep."""
+"""The tables, and the limits that their rows must keep."""
 
 import math
 
@@ -9,6 +9,7 @@ TITLES = {
     "local": "local_training with DiLoCo and 2 local steps: errors are the largest "
     "relative difference of\nsix losses; bytes are those to other workers, per device "
     "and step.",
+    "one_row": "local_training as before, with one row of the batch for each device.",
 }
 ROUNDING = 1e-4  # of losses in float32, after six steps of Adam
 
@@ -57,6 +58,12 @@ COLUMNS = {
         "resume": resume,
         "error in background": error("background_error"),
     },
+    "one_row": {
+        "trainer": FIRST["trainer"],
+        "workers x devices": lambda row: row["workers"],
+        "rows of a worker": lambda row: str(row["rows"]),
+        "error to reference": error("loop_error"),
+    },
 }
 
 
@@ -80,9 +87,10 @@ def faults(row: dict) -> list[str]:
         row = row | {"last_loss": row["losses"][-1]}
         limits |= {"compressed_error": math.inf, "last_loss": row["losses"][0] / 2}
         limits |= {"state_share": 1.05 / row["shards"], "lost_feedback": 0}
-    is_local = "loop_error" in row
-    limits |= {"bytes": (0.51 if is_local else 0.3) * row["plain_bytes"]}
-    limits |= {"bytes_outside_exchanges": 0.01 * row["plain_bytes"]}
+    if "plain_bytes" in row:
+        is_local = "loop_error" in row
+        limits |= {"bytes": (0.51 if is_local else 0.3) * row["plain_bytes"]}
+        limits |= {"bytes_outside_exchanges": 0.01 * row["plain_bytes"]}
     return [
         f"{row['name']}: {key} must be at most {limit:.6g}; got {row[key]:.6g}."
         for key, limit in limits.items()

@@ -150,7 +150,11 @@ WAYS = {
 @pytest.mark.parametrize("layer", LAYERS)
 def test_each_worker_gets_its_own_gradient_of_any_model(layer, way):
     loss = loss_of(LAYERS[layer])
-    assert_close(WAYS[way](loss), each_alone(jax.grad(loss), BATCHES))
+    if (layer, way) == ("rbg", "local"):  # there each worker draws its own masks
+        expected = by_local_training(Workers.devices(N), loss)
+    else:
+        expected = each_alone(jax.grad(loss), BATCHES)
+    assert_close(WAYS[way](loss), expected)
 
 
 @pytest.mark.release

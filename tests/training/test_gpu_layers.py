@@ -186,7 +186,8 @@ def test_a_kernel_runs_on_a_mesh_with_explicit_axes(model, way, monkeypatch):
     params, loss = MODELS[model]()
     explicit = mesh(kind=AxisType.Explicit)
 
-    def descend(params, batch, grad=jax.grad(loss)):
+    def descend(params, batch, grad=None):
+        grad = grad or jax.grad(loss)
         return jax.tree.map(jnp.subtract, params, grad(params, batch))
 
     def averaged(params, batch):

@@ -359,7 +359,7 @@ def test_splitting_a_key_like_a_batch_is_refused(devices):
         train(noisy, jnp.zeros(32), jax.random.PRNGKey(0), in_specs=P("data"))
 
 
-def test_the_error_for_summing_gradients_in_a_scan_names_the_right_initial_carry(
+def test_a_sum_of_gradients_in_a_scan_may_start_from_any_zeros(
     devices,
 ):
     mesh = jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])

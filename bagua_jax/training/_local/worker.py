@@ -81,6 +81,10 @@ class Worker:
         for key in ("sharding", "out_sharding"):  # of a mesh with explicit axes
             if _is_on_mesh(params.get(key)):
                 params[key] = None
+        if isinstance(form, forms.Unknown) and any(
+            map(_has_explicit_type, eqn.outvars)
+        ):
+            params = {key: self._retraced(x, xs) for key, x in params.items()}
         params = eqn.primitive.get_bind_params(params)
         if lookups.may_abort(eqn):
             return [lookups.run(eqn, xs, params)]
@@ -88,6 +92,15 @@ class Worker:
             return [self.tape.run(eqn.primitive.bind, *xs, **params)]
         outputs = eqn.primitive.bind(*xs, **params)
         return outputs if eqn.primitive.multiple_results else [outputs]
+
+    def _retraced(self, param: Any, xs: list) -> Any:
+        """Trace a kernel's program again, because it types the kernel's results."""
+        jaxpr = forms.Body.of(param).jaxpr
+        if not hasattr(jaxpr, "eqns") or len(jaxpr.invars) != len(xs):
+            return param
+        unchanged = Worker(Flow("equal"), self.index)
+        run = lambda *xs: unchanged.run(param, xs, [0] * len(xs))  # noqa: E731
+        return jax.make_jaxpr(run)(*xs)
 
     def _constrain(self, x: Any, sharding: Any) -> Any:
         if not _is_on_mesh(sharding):
@@ -147,6 +160,11 @@ def _without_mesh(x: Any) -> Any:
     with jax.ensure_compile_time_eval(), meshes.tracing_on(mesh):
         data: Any = np.asarray(jax.random.key_data(x))
     return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
+
+
+def _has_explicit_type(var: Any) -> bool:
+    sharding = getattr(var.aval, "sharding", None)
+    return sharding is not None and mesh_axes.is_explicit(sharding.mesh)
 
 
 def _has_constraint(body: forms.Body) -> bool:

@@ -99,9 +99,8 @@ def test_powersgd_must_keep_sharded_feedback_and_learn(load, change):
 
 @pytest.mark.parametrize("table", ["exchange", "local", "one_row"])
 def test_the_page_shows_the_results_of_all_trainers(load, table):
+    assert RESULTS[table].keys() == load("__main__").ENVIRONMENTS.keys()
     page = (ROOT / "benchmarks/trainers/README.md").read_text("utf-8")
-    missing = [k for k in load("__main__").ENVIRONMENTS if k not in RESULTS[table]]
-    assert not missing or f"no result for {' or '.join(missing)}." in page
     assert load("tables").markdown(table, RESULTS[table]) in page
 
 

@@ -153,9 +153,9 @@ def test_an_eager_state_trains_like_one_from_step_init():
     (eager, _), _ = run(mesh, step, (start, tx.init(start)))
 
     def scan(state, batch):
-        return jax.lax.scan(
-            train_step(tx), state, jax.tree.map(lambda x: x[None], batch)
-        )
+        batches = jax.tree.map(lambda x: x[None], batch)
+        state, losses = jax.lax.scan(train_step(tx), state, batches)
+        return state, losses[0]
 
     scan = bagua_jax.data_parallel(mesh, axis="data")(scan)
     (scanned, _), _ = run(mesh, scan, (start, tx.init(start)))

@@ -416,8 +416,8 @@ MUTATIONS = {
     "model state without weights": Mutation(
         "the server averages batch statistics equally",
         "bagua_jax/experiments/_step/federated/round.py",
-        "average(rows, facts.weight)",
-        "average(rows)",
+        "average(rows, facts.weight, aggregator)",
+        "average(rows, None, aggregator)",
         "tests/experiments/test_runner_oracle.py -k 'default and FedAdam'",
     ),
     "controls without weights": Mutation(

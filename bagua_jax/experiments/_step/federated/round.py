@@ -244,9 +244,8 @@ class Round:
                 case Role.SERVER:
                     return rows[0]
                 case Role.AVERAGED:
-                    return average(
-                        rows, facts.weight, building.aggregator_of(self._run)
-                    )
+                    aggregator = building.aggregator_of(self._run)
+                    return average(rows, facts.weight, aggregator)
                 case Role.PARTS:
                     return rows
             return old

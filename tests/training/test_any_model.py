@@ -266,6 +266,22 @@ def test_a_step_that_relies_on_the_sum_of_jax_grad_is_refused(layer):
         by_data_parallel(lambda w, x: w - jax.grad(loss_with(layer))(w, x))
 
 
+def test_a_loop_from_a_batch_that_the_loss_closes_over_runs_or_has_a_cure():
+    def loss(w, x):
+        layer = lambda c, _: ((jnp.tanh(c[0] @ w), c[0] + c[1]), None)  # noqa: E731
+        return lax.scan(layer, (x, jnp.zeros(x.shape)), length=2)[0][1].mean()
+
+    def closing(w, x):
+        return mean_of(bagua_jax.grad(lambda w: loss(w, x), "data")(w))
+
+    right = jax.grad(loss)(W, X)
+    assert distance(by_data_parallel(closing), right) < 1e-6
+    with pytest.raises(TypeError, match="to the loss as an argument"):
+        by_hand(closing)
+    found = by_hand(lambda w, x: mean_of(bagua_jax.grad(loss, "data")(w, x)))
+    assert distance(found, right) < 1e-6
+
+
 def test_a_step_that_needs_no_more_is_traced_once():
     calls = []
 

@@ -90,7 +90,15 @@ def call(
         with untyped.types_off(), replication.inferring_types():
             return function(*own)
 
-    traced = _Traced(without_types)
+    try:
+        traced = _Traced(without_types)
+    except TypeError as error:
+        if replication.has_unequal_axes(error):  # only arguments lose their types
+            error.add_note(
+                "A loop or a branch starts from an array that the function closes "
+                "over. Pass that array to the loss as an argument."
+            )
+        raise
     found = differing.read(traced.jaxpr, has_types=False)
     if refusal is not None and found.may_deadlock:
         raise refusal

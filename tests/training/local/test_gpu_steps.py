@@ -456,6 +456,18 @@ def test_noise_in_an_update_is_the_plain_steps_and_dropout_is_each_workers(name)
     assert all(distance(x[0], x[1]) > 0.1 for x in draws)
 
 
+def test_noise_in_the_gradient_of_each_example_is_each_workers_own():
+    def plain(state, x):
+        key, now = jax.random.split(state["key"])
+        grads = jax.vmap(jax.grad(jnp.dot), (None, 0))(state["params"], x)
+        noisy = grads + jax.random.normal(now, x.shape)
+        return {"params": state["params"] - noisy.mean(0), "key": key}
+
+    first = {"params": PARAMS["gain"], "key": jax.random.key(0)}
+    models = wrap(plain, 3, NEVER)(first, np.ones((6, D), "f"))["each"]["params"]
+    assert distance(models[0], models[1]) > 0.1
+
+
 def test_langevins_noise_is_equal_without_jax_grad_too():
     def plain(state, x):
         key, now = jax.random.split(state["key"])

@@ -76,6 +76,8 @@ def _follow(
             return marks
         elif forms.is_draw(eqn):
             mark = _Mark(frozenset({path}))
+        elif name in kinds.REDUCTIONS:  # such as noise that each row has alone
+            mark = _Mark(has_gradient=mark.has_gradient)
         elif name in kinds.SIGNED_SUMS and mark.has_gradient:
             mark = _Mark(frozenset(), mark.alone | mark.added, has_gradient=True)
         elif name in kinds.CONTRACTIONS or (name in kinds.LOOKUPS and marks[1:]):

@@ -17,8 +17,8 @@ ROOT = FOLDER.parents[1]
 def upgrade_steps() -> str:
     """Return the upgrade steps of the versions after the last release."""
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
-    later, released, _ = changelog.partition(f"\n## {VERSIONS[LAST_RELEASE]}\n")
-    assert released
+    # The changelog keeps two versions, so it may end before that release.
+    later, _, _ = changelog.partition(f"\n## {VERSIONS[LAST_RELEASE]}\n")
     return "".join(
         re.findall(r"^### Upgrade steps\n(.*?)(?=^#|\Z)", later, re.M | re.S)
     )

@@ -220,7 +220,8 @@ CHECKS: dict[Callable[..., None], str] = {
     shapes_and_bytes: "Decode with `.astype(like.dtype)`, and compute payload_bytes "
     "from shape and dtype alone.",
     zero_is_zero: "If a scale is zero, decode zeros.",
-    errors_are_as_stated: "State a bound that holds for every vector, or None.",
+    errors_are_as_stated: "Check the decoder's signs and scales. State a bound that "
+    "holds for every vector, or None, and unbiased=True only if that holds.",
     is_nearer_than_zero: "Check the decoder's signs, scales and order. If such an "
     "error is meant, state unbiased=True, or a delta of 0 or less.",
     non_finite_values_are_seen: "Use jnp.isfinite or compressors.numerics to find "

@@ -95,7 +95,7 @@ class Compressor(NamedTuple):
             vector for each payload; ``None`` for others. ``total`` is [d] float32 or
             wider.
         form: :class:`Blocks` or :class:`Entries`, whose method ``compressor`` sets it;
-            or ``None``. A form changes only an exchange's time. If you replace a function
+            or ``None``. A form changes only the speed. If you replace a function
             that it stands for, it is ignored.
     """
 

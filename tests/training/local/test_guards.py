@@ -92,7 +92,7 @@ def test_calls_in_the_wrong_order_or_place_are_refused():
 )
 def test_errors_of_the_step_get_a_note(train_step, words):
     with pytest.raises((TypeError, NameError, ValueError), match=words):
-        wrap(train_step, 2)(FIRST, X)
+        wrap(train_step, 2, written_for="worker" if "->" in words else None)(FIRST, X)
 
 
 # --- values that are not finite ---

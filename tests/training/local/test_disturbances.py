@@ -426,6 +426,9 @@ def test_doubtful_batch_axes_are_refused():
 
     first, table, t = {"params": jnp.ones(2)}, np.arange(100.0), np.array([9, 99])
     with pytest.raises(ValueError, match="by indices.*give it None in batch_axes"):
+        trains = lambda s, table, t: {"params": s["params"] + table[t].sum()}  # noqa: E731
+        wrap(trains, 2)(first, table, t)
+    with pytest.raises(ValueError, match=r"inputs\[0\] has 100, inputs\[1\] has 2"):
         wrap(train_step, 2)(first, table, t)
     with pytest.raises(ValueError, match=r"inputs\[0\] has 100, inputs\[1\] has 2"):
         wrap(train_step, 2, written_for="worker")(first, table, t)

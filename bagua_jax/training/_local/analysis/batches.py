@@ -127,7 +127,7 @@ def _require_positions(batch_axes: Any, types: list, form: Form, found: list) ->
 def require_one_length(batch_axes: Any, inputs: list[Input], form: Form) -> None:
     """Raise if one number divides inputs of different lengths, such as a table.
 
-    It serves steps that run as written, whose use of an input is not checked.
+    It serves steps that run as written, and outputs that need not be lawful.
     """
     lengths: dict[int, str] = {}
     for name, x in zip(form.names(), inputs, strict=True):

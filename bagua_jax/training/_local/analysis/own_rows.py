@@ -88,7 +88,10 @@ def find(
         return OwnStep(traced, lambda: traced.jaxpr), state
     team = _team(workers)
     if traced.has_all_rows and written_for != "worker":
-        return _lawful(traced, traces, team, len(state.types)), state
+        own = _lawful(traced, traces, team, len(state.types))
+        if own.own_outputs:  # such as lookups in a table that was taken for a batch
+            batches.require_one_length(batch_axes, inputs, form)
+        return own, state
     batches.require_one_length(batch_axes, inputs, form)
     if written_for != "worker":
         return OwnStep(traced, lambda: None), state

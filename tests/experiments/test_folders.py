@@ -104,7 +104,9 @@ def test_a_full_disk_is_reported_and_the_run_resumes_without_data_loss(
 
 
 def test_a_summary_lost_to_a_full_disk_is_written_by_the_next_command(lab, monkeypatch):
-    def full(path, *_):
+    def full(path, *args, write=integrity.write_document):
+        if path.name != "summary.json":
+            return write(path, *args)
         raise integrity._write_error(path, OSError(errno.ENOSPC, "No space left"))
 
     with monkeypatch.context() as patch:

@@ -212,7 +212,6 @@ def test_a_proved_bound_is_that_of_the_last_exchange(lab):
     assert all(np.array(bounds) >= [x["eval/distance_to_optimum"] for x in run.metrics])
 
 
-@algorithm("weight", "local steps")
 def lagging(*, axis_name, local_steps=1):
     """Average in every step, which has a proof, and keep an outer model behind."""
 
@@ -236,6 +235,7 @@ def lagging(*, axis_name, local_steps=1):
 def test_a_bound_on_the_mean_is_refused_for_another_outer_model(lab):
     pytest.importorskip("cvxpy")
     problem = theory.quadratic(2, [[1.0], [2.0]], zeta=0.0, sigma=0.0)
-    run = train(lab, lagging, 7, problem, batch_size="full", workers=2)
+    method = algorithm("weight", "local steps")(lagging)  # which registers it
+    run = train(lab, method, 7, problem, batch_size="full", workers=2)
     with pytest.raises(ConfigError, match="of its outer model"):
         run.theory(proved=True)

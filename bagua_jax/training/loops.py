@@ -14,8 +14,9 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
 from bagua_jax._internal import mesh_axes, remainders, replication, structures
-from bagua_jax._internal.jaxprs import collectives, differing
+from bagua_jax._internal.jaxprs import collectives
 from bagua_jax.training._per_worker import (
+    branching,
     home_mesh,
     mapping,
     meshes,
@@ -269,6 +270,7 @@ def _infer_state(
 
     The search starts from the specs that ``init`` returns. Each leaf that the step
     makes different on the workers gets a worker axis, and the step is traced again.
+    If a branch hides such leaves from the types, :mod:`.branching` finds them.
     """
     replicated = [P()] * len(jax.tree.leaves(init_args))
     start, types, _ = mapping.trace(workers, init, init_args, replicated)
@@ -278,6 +280,7 @@ def _infer_state(
     # A step would leave remainders that are equal on all workers unused.
     stacked = functools.partial(jax.tree.map, lambda _: workers.spec)
     specs = spec_leaves(remainders.change(start, stacked))
+    refusal: TypeError | None = None  # of a branch, with the first specs
     while True:
         state = structure.unflatten(
             jax.ShapeDtypeStruct((workers.num_workers, *x.shape), x.dtype)
@@ -287,8 +290,20 @@ def _infer_state(
         )
         tree, args = structure.unflatten(specs), (state, *inputs)
         found = flat_specs(workers, args, (tree, *in_specs), caller)
-        traced = mapping.trace(workers, step, args, found)
+        try:
+            traced = mapping.trace(workers, step, args, found)
+        except TypeError as error:
+            if not replication.has_unequal_branches(error):
+                raise
+            grown = branching.specs_without_types(workers, step, args, found)
+            if grown is None or grown == specs:
+                raise
+            specs = grown
+            refusal = error
+            continue
         jaxpr = traced.jaxpr
+        if refusal and collectives.exchanges_on_own_condition(jaxpr, workers.axes):
+            raise refusal  # the workers would deadlock
         new_specs, new = (_find_state(state, x) for x in (traced.specs, traced.types))
         if new_specs is None or new is None:
             raise _missing_state_error(caller, types, traced.types)
@@ -307,20 +322,12 @@ def _infer_state(
         # vmap refuses a shared counter in a branch that only some workers take.
         if grown == specs and (workers.mesh is None or workers.per_device > 1):
             if collectives.branches_on_own_condition(jaxpr, workers.axes):
-                grown = _specs_by_program(workers, jaxpr, len(specs), found)
+                grown = branching.specs_by_program(workers, jaxpr, args, found)
         if grown == specs:
             changes = zip(names, first, specs, strict=True)
             promoted = tuple(name for name, a, b in changes if a != b)
             return _LoopState(tree, types, promoted, args, found, traced)
         specs = grown
-
-
-def _specs_by_program(workers: Any, jaxpr: Any, carried: int, specs: list) -> list:
-    """Return the specs of the state's leaves, from the jaxpr of a mapped step."""
-    axes = frozenset(workers.axes)
-    inputs = [frozenset() if spec == P() else axes for spec in specs]
-    found = differing.after_all_steps(jaxpr, inputs, carried)
-    return [workers.spec if own & axes else P() for own in found]
 
 
 def _trace_signature(args: tuple, specs: list) -> tuple:
@@ -356,9 +363,14 @@ def _manual_axes_hint(error: Exception, axis_name: Any) -> str:
         return (
             "a branch or a loop in the step has values that are equal on all workers "
             "in one branch or at the loop's start, but differ between workers in the "
-            "other branch or at the loop's end. If an optimizer around an exchange "
-            "branches on the loss, pass the mean: "
-            f"value=jax.lax.pmean(loss, {axis_name!r})."
+            "other branch or at the loop's end. If it is in an optimizer before an "
+            f"exchange, write bagua_jax.local(optimizer, {axis_name!r}) in the chain. "
+            "Start a sum of gradients in a lax.scan "
+            f"from jnp.zeros_like(bagua_jax.worker_local(params, {axis_name!r})) "
+            "instead of zeros_like(params); or keep the step under jax.jit, with "
+            "bagua_jax.each_worker(workers). If an optimizer takes the loss, pass the "
+            f"mean: value=jax.lax.pmean(loss, {axis_name!r}). Declare state that "
+            "differs between workers in init, with bagua_jax.worker_local."
         )
     text = str(error).lower()
     if re.search(r"\bmanual\b", text) and re.search(r"sharding|spec\b", text):

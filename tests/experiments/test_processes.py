@@ -251,7 +251,7 @@ def test_invalid_environment_variables_of_launch_are_refused(lab, monkeypatch, v
         processes.find()
     assert f"got {value!r}" in str(refusal.value)
     monkeypatch.setattr(supervise.faulthandler, "register", lambda number: None)
-    monkeypatch.setattr(supervise.ctypes, "CDLL", mock.MagicMock())
+    monkeypatch.setattr(supervise, "die_with_parent", mock.MagicMock())
     status, _, err = lab.run()  # no supervisor has started this process
     assert status == 2 and f"{processes.PROCESS}={value!r}" in err and "Unset" in err
 

@@ -121,9 +121,12 @@ def test_a_branch_leaves_shared_what_all_workers_share():
     assert params["b"].shape == after[0].mu["b"].shape == (3,)
 
 
-@pytest.mark.parametrize("wrap", [lambda tx, axis: tx, bagua_jax.local])
-def test_a_branch_that_jax_cannot_type_needs_no_change(wrap):
-    tx = optax.chain(wrap(plain.constant_pause(RATE), AXIS), LOCAL)
+def test_a_branch_that_cannot_be_typed_names_a_cure_that_works():
+    optimizer = plain.constant_pause(RATE)
+    tx = optax.chain(optimizer, LOCAL)
+    with pytest.raises(ValueError, match=r"differ\. If .*bagua_jax\.local\(optimizer"):
+        on_mesh(step_of(tx))(first_state(tx), DATA)
+    tx = optax.chain(bagua_jax.local(optimizer, AXIS), LOCAL)
     found, _ = last_state(on_mesh(step_of(tx)), first_state(tx))
     plain.assert_trained(found, plain.train("constant_pause", "local_sgd"))
 

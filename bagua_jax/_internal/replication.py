@@ -144,6 +144,11 @@ def has_unequal_axes(error: Exception) -> bool:
     return "manual axis types" in str(error)
 
 
+def has_unequal_branches(error: Exception) -> bool:
+    """Return whether :func:`has_unequal_axes` holds for a branch, and not a loop."""
+    return has_unequal_axes(error) and "branches must have" in str(error)
+
+
 def is_about_types(error: Exception) -> bool:
     """Return whether JAX refuses a program because of the types of varying values."""
     words = "{V:", "manual axis type", "manual_axis_type", "check_vma"

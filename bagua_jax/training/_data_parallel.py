@@ -135,8 +135,10 @@ def data_parallel(
                         f"{error}\n\n"
                         "data_parallel: a loop or a branch in the step starts with "
                         "values that are equal on all workers, and ends with values "
-                        "that differ. If it holds a collective, let its condition be "
-                        f"equal on all workers, as after jax.lax.pmean(x, {axis!r})."
+                        "that differ. If it is in an optimizer before an exchange, "
+                        f"write bagua_jax.local(optimizer, {axis!r}) in the chain. "
+                        "If it holds a collective, let its condition be equal on all "
+                        f"workers, as after jax.lax.pmean(x, {axis!r})."
                     )
                     for note in getattr(error, "__notes__", ()):
                         cure.add_note(note)

@@ -365,10 +365,7 @@ def _manual_axes_hint(error: Exception, axis_name: Any) -> str:
             "in one branch or at the loop's start, but differ between workers in the "
             "other branch or at the loop's end. If it is in an optimizer before an "
             f"exchange, write bagua_jax.local(optimizer, {axis_name!r}) in the chain. "
-            "Start a sum of gradients in a lax.scan "
-            f"from jnp.zeros_like(bagua_jax.worker_local(params, {axis_name!r})) "
-            "instead of zeros_like(params); or keep the step under jax.jit, with "
-            "bagua_jax.each_worker(workers). If an optimizer takes the loss, pass the "
+            "If an optimizer takes the loss, pass the "
             f"mean: value=jax.lax.pmean(loss, {axis_name!r}). Declare state that "
             "differs between workers in init, with bagua_jax.worker_local."
         )

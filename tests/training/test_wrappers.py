@@ -714,13 +714,18 @@ def test_local_transforms_keep_a_state_for_each_worker(devices, n):
             assert all(leaf.shape[0] == n for leaf in jax.tree.leaves(state)), name
 
 
-def test_optax_trace_before_an_exchange_fails_in_a_scan_without_local(devices):
-    """Without local, JAX rejects the scan because the type of the carry changes."""
-    tx = optax.chain(optax.trace(0.9), gradient_allreduce(axis_name=AXIS))
-    workers = Workers.devices(2)
-    run = lambda g: own_steps(tx, jnp.zeros(3), g, AXIS)  # noqa: E731
-    with pytest.raises(TypeError, match="carry"):
-        workers.spmd(run, in_specs=workers.spec)(jnp.ones((2, 4, 3)))
+def test_optax_trace_before_an_exchange_needs_no_local_in_a_scan(devices):
+    """JAX rejects the type of the carry, so the step is traced without types."""
+
+    def run(momentum):
+        tx = optax.chain(momentum, gradient_allreduce(axis_name=AXIS))
+        workers = Workers.devices(2)
+        steps = lambda g: own_steps(tx, jnp.zeros(3), g, AXIS)  # noqa: E731
+        gradients = jnp.arange(24.0).reshape(2, 4, 3)
+        return workers.spmd(steps, in_specs=workers.spec)(gradients)
+
+    trace = optax.trace(0.9)
+    np.testing.assert_allclose(run(trace), run(bagua_jax.local(trace, AXIS)))
 
 
 def test_local_after_an_exchange_is_refused(devices):

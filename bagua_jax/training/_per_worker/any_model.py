@@ -10,6 +10,7 @@ that would have read a type are then made on that program.
 """
 
 import functools
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -75,7 +76,7 @@ def call(
     try:
         typed = _Traced(lambda: function(*args))
     except (TypeError, ValueError) as error:
-        if not replication.is_about_types(error):
+        if not replication.is_about_types(error) or _is_of_an_optimizer(error):
             raise
         refusal = error
     else:
@@ -106,6 +107,19 @@ def call(
         raise ValueError(message)
     check(traced.jaxpr, refusal)
     return traced.run(found.outputs, axes), True
+
+
+def _is_of_an_optimizer(error: Exception) -> bool:
+    """Return whether an error comes from the ``update`` of an optax transform.
+
+    There the types are a check: they notice if a worker's own loss would set the
+    learning rate of a shared model, for example.
+    """
+    return any(
+        frame.f_globals.get("__name__", "").startswith("optax.")
+        and frame.f_code.co_name.startswith("update")
+        for frame, _ in traceback.walk_tb(error.__traceback__)
+    )
 
 
 def _without_type(x: Any) -> Any:

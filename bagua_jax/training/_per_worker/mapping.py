@@ -50,10 +50,13 @@ def trace(
     fn: Callable[..., Any],
     args: tuple,
     specs: list,
+    *,
+    is_typed: bool = True,
 ) -> Traced:
     """Trace a per-worker function, and infer which of its outputs vary.
 
     ``shard_map`` on an abstract mesh gives each output a type with its varying axes.
+    Without ``is_typed`` JAX neither checks nor tracks them, so the specs mean nothing.
     """
     found: list[Any] = []
 
@@ -69,6 +72,7 @@ def trace(
         in_specs=tuple(mesh_spec(workers, spec) for spec in specs),
         out_specs=workers.spec,
         axis_names=set(workers.axes),
+        check_vma=is_typed,
     )
     with meshes.tracing_on(mesh):
         jaxpr = jax.make_jaxpr(mapped)(*map(shape_of, jax.tree.leaves(args))).jaxpr

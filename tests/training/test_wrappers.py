@@ -725,7 +725,9 @@ def test_optax_trace_before_an_exchange_needs_no_local_in_a_scan(devices):
         return workers.spmd(steps, in_specs=workers.spec)(gradients)
 
     trace = optax.trace(0.9)
-    np.testing.assert_allclose(run(trace), run(bagua_jax.local(trace, AXIS)))
+    both = (jax.tree.leaves(run(x)) for x in (trace, bagua_jax.local(trace, AXIS)))
+    for found, right in zip(*both, strict=True):
+        np.testing.assert_allclose(found, right, strict=True)
 
 
 def test_local_after_an_exchange_is_refused(devices):

@@ -248,8 +248,8 @@ def value_and_grad(
 
         ((loss, aux), grads), is_untyped = any_model.call(differentiate, (own, kwargs))
         if is_untyped:
-            is_one = isinstance(argnums, int)
-            params = own[argnums] if is_one else tuple(own[k] for k in differentiated)
+            params = tuple(own[k] for k in differentiated)
+            params = params[0] if isinstance(argnums, int) else params
             grads = _as_with_types(grads, params, loss, axis_name)
         if share is not None:
             grads = jax.tree.map(lambda g: _drop_not_finite(g, share), grads)

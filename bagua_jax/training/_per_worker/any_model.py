@@ -129,6 +129,9 @@ def _without_type(x: Any) -> Any:
 class _Traced:
     """A function without arguments, whose equations are copied when it is run."""
 
+    _structure: Any  # of its result
+    _others: dict[int, Any]  # the leaves that are not traced
+
     def __init__(self, function: Callable[[], Any]):
         @functools.partial(jax.jit, inline=forms.INLINE)
         def worker() -> list[Any]:

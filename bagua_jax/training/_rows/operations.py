@@ -407,19 +407,19 @@ def _cut(eqn: Any, twin: Any, xs: Sequence[Fact], k: int, dim: int) -> Order:
     if name == "concatenate" and params["dimension"] == dim:
         lengths = [[shape_of(v)[dim] for v in e.invars] for e in (eqn, twin)]
         is_filled = xs[-1].is_constant and not xs[-1].is_listed
-        _require_same_shares(*lengths, _PADDED if is_filled else BY_PLACE)
+        _require_same_shares(lengths, _PADDED if is_filled else BY_PLACE)
         parts = [x.order or Order() for x in xs]
         return orders.joined(list(zip(parts, lengths[0], strict=True)))
     widths = [e.params["padding_config"][dim] for e in (eqn, twin) if name == "pad"]
     is_trimmed = any(min(x) < 0 for x in widths)  # as in the derivative of a pad
     if any(map(any, widths)) and not is_trimmed:
         lengths = [_padded(e, dim) for e in (eqn, twin)]
-        _require_same_shares(*lengths, BY_PLACE if lengths[0][0] else _PADDED)
+        _require_same_shares(lengths, BY_PLACE if lengths[0][0] else _PADDED)
         parts = Order(), order, Order()
         return orders.joined(list(zip(parts, lengths[0], strict=True)))
     if name == "slice" or is_trimmed or (name == "split" and params["axis"] == dim):
         lengths = [_parts(e, k, dim) for e in (eqn, twin)]
-        _require_same_shares(*lengths, BY_PLACE)
+        _require_same_shares(lengths, BY_PLACE)
         start, size, _ = lengths[0]
         return orders.cut(
             order, Fraction(start, length), Fraction(start + size, length)
@@ -452,7 +452,8 @@ def _parts(eqn: Any, k: int, dim: int) -> list[int]:
     return [int(start), size, int(shape_of(eqn.invars[0])[dim] - start - size)]
 
 
-def _require_same_shares(few: list[int], more: list[int], reason: str) -> None:
+def _require_same_shares(lengths: list[list[int]], reason: str) -> None:
+    few, more = lengths
     if any(a * sum(more) != b * sum(few) for a, b in zip(few, more, strict=True)):
         raise Meets(reason)
 

@@ -149,8 +149,8 @@ def _first_trace(
     """If no trace exists, raise the error for the rows that it was written for."""
     whole = [x.whole for x in inputs]
     own = [x.own for x in inputs]
-    choices = {"pmap": [own], "worker": [own, whole]}.get(written_for, [whole, own])
-    if all(x.own.shape == x.whole.shape for x in inputs):
+    choices = [own, whole] if written_for == "worker" else [whole, own]
+    if written_for == "pmap" or all(x.own.shape == x.whole.shape for x in inputs):
         choices = [own]
     errors = []
     for types in choices:

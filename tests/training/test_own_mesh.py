@@ -155,7 +155,7 @@ def test_an_eager_state_trains_like_one_from_step_init():
     def scan(state, batch):
         batches = jax.tree.map(lambda x: x[None], batch)
         state, losses = jax.lax.scan(train_step(tx), state, batches)
-        return state, losses[0]
+        return state, jax.tree.map(lambda x: x[0], losses)
 
     scan = bagua_jax.data_parallel(mesh, axis="data")(scan)
     (scanned, _), _ = run(mesh, scan, (start, tx.init(start)))

@@ -9,13 +9,12 @@ again without them, and the types of its results are inferred from its program. 
 that would have read a type are then made on that program.
 """
 
-import functools
 import traceback
 from collections.abc import Callable
 from typing import Any
 
 import jax
-from jax.core import Tracer
+from jax.core import Tracer, eval_jaxpr
 
 from bagua_jax._internal import in_optax, replication
 from bagua_jax._internal.jaxprs import differing, forms
@@ -106,7 +105,7 @@ def call(
     for message in found.refusals[:1]:
         raise ValueError(message)
     check(traced.jaxpr, refusal)
-    return traced.run(found.outputs, axes), True
+    return traced.run(found.outputs, axes, has_types=False), True
 
 
 def _is_of_an_optimizer(error: Exception) -> bool:
@@ -127,13 +126,12 @@ def _without_type(x: Any) -> Any:
 
 
 class _Traced:
-    """A function without arguments, whose equations are copied when it is run."""
+    """The trace of a function without arguments, whose result may have any leaves."""
 
     _structure: Any  # of its result
     _others: dict[int, Any]  # the leaves that are not traced
 
     def __init__(self, function: Callable[[], Any]):
-        @functools.partial(jax.jit, inline=forms.INLINE)
         def worker() -> list[Any]:
             leaves, self._structure = jax.tree.flatten(function())
             self._others = {
@@ -141,14 +139,25 @@ class _Traced:
             }
             return [x for x in leaves if isinstance(x, Tracer)]
 
-        self._jitted = worker
-        self.jaxpr = worker.trace().jaxpr.jaxpr
+        self.jaxpr, self._consts = forms.Body.of(jax.make_jaxpr(worker)())
 
     def run(
-        self, varying: list[differing.Axes] | None = None, axes: tuple[str, ...] = ()
+        self,
+        varying: list[differing.Axes] | None = None,
+        axes: tuple[str, ...] = (),
+        *,
+        has_types: bool = True,
     ) -> Any:
         """Return its result; the arrays also vary over ``axes`` as in ``varying``."""
-        arrays = self._jitted()
+
+        # As a call, it is not typed again when the step around it is run.
+        @jax.jit
+        def untyped_model() -> list[Any]:
+            with untyped.types_off():
+                return eval_jaxpr(self.jaxpr, self._consts)
+
+        # An inlined jit would be faster, but loses the user's lines.
+        arrays = eval_jaxpr(self.jaxpr, self._consts) if has_types else untyped_model()
         if varying is not None:
             wanted = (x.intersection(axes) for x in varying)
             arrays = list(map(_with_type, arrays, wanted))

@@ -16,7 +16,7 @@ from typing import Any
 import jax
 from jax.core import Tracer, eval_jaxpr
 
-from bagua_jax._internal import in_optax, replication
+from bagua_jax._internal import debugging, in_optax, replication
 from bagua_jax._internal.jaxprs import differing, forms
 from bagua_jax._internal.patches import untyped
 from bagua_jax.training._per_worker import reductions
@@ -68,8 +68,7 @@ def call(
         are then those of ``jax.vmap``, and none can be taken from outside.
     """
     axes = replication.manual_axes()
-    is_eager = jax.config.values["jax_disable_jit"]
-    if not axes or not replication.is_typed(axes) or is_eager:
+    if not axes or not replication.is_typed(axes) or debugging.is_eager():
         return function(*args), False
     refusal = None
     try:
@@ -80,8 +79,8 @@ def call(
         refusal = error
     else:
         untyping = differing.untyping_kernels(typed.jaxpr)
-        if not untyping:
-            return typed.run(), False
+        if not untyping:  # a search for NaN needs the user's frames on the stack
+            return function(*args) if debugging.is_on() else typed.run(), False
         if not any(untyping):  # no derivative has relied on their types
             return typed.run(differing.read(typed.jaxpr).outputs, axes), False
 

@@ -423,7 +423,9 @@ def test_a_narrow_float_holds_the_plain_steps_values(kind, scale):
 
 SGD = optax.sgd(1.0)
 NOISY = {
-    "dpsgd": optax.contrib.dpsgd(1.0, 1.0, 1.0, key=0),
+    "dpsgd": optax.chain(
+        optax.contrib.differentially_private_aggregate(1.0, 1.0, key=0), SGD
+    ),
     "add_noise": optax.chain(optax.add_noise(1.0, 0.0, key=0), SGD),
     "after Adam": optax.chain(optax.adam(1.0), optax.add_noise(1.0, 0.0, key=0)),
     "before Muon": optax.chain(

@@ -151,16 +151,12 @@ def test_joined_processes_share_one_table_and_one_verdict():
 
 
 @pytest.mark.release
-def test_a_wrong_chip_sets_the_status_of_the_gpu_benchmark(tmp_path):
+def test_a_wrong_chip_fails_its_part_of_the_gpu_benchmark():
     primitive, result, wrong = FAULTS["tf32"]
-    broken = BREAK.format(primitive, result) + ONLY.format(names=wrong)
-    (tmp_path / "sitecustomize.py").write_text(broken)
-    code = f"""
-import os, sys
-from benchmarks import gpu
-os.environ["PYTHONPATH"] += os.pathsep + {str(tmp_path)!r}
-sys.argv[1:] = "--parts=devices", "--output", {str(tmp_path / "found.json")!r}
-gpu.main()
+    code = BREAK.format(primitive, result) + ONLY.format(names=wrong)
+    code += """
+from benchmarks.gpu import checks
+list(checks.devices(size=None))
 """
     said = on_chips(code, "gpu", 2, status=1, cwd=ROOT)
     assert verdicts(said) == dict.fromkeys(wrong, "WRONG")

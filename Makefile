@@ -115,6 +115,7 @@ test-all:
 	windows=test-windows; tests/laptops/wine.sh check || windows=; \
 	$(MAKE) --no-print-directory --keep-going RESUME=--resume \
 	    lint $(PARTS) test-oracles test-gpu test-data test-oldest $$windows $$cluster \
+	&& rm -rf .passed \
 	&& { [ "$$windows" ] || echo 'NOT RUN: make test-windows, which needs Wine.'; } \
 	&& { [ "$$cluster" ] || echo 'NOT RUN: make test-cluster, which needs root and SLURM.'; }
 

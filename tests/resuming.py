@@ -1,24 +1,27 @@
 """``--resume`` leaves out the cases that have passed on the same files and packages.
 
 Each pass is written down at once, so a run may be killed at any time. Pages count as
-code, because tests run their examples. ``--cache-clear`` forgets all passes.
+code, because tests run their examples. The passes are in the folder ``.passed``, which
+git does not ignore: commit it to go on elsewhere, or delete it to start again.
 """
 
 import hashlib
 import os
+import platform
 import subprocess
-import sys
 from importlib import metadata
 from pathlib import Path
 
 import pytest
 
 VARIABLES = ("XLA_FLAGS", "LIVES", "SEEDS")  # these change what a case does
+RECORD = ".passed"
 
 
 def fingerprint(root: Path) -> str | None:
     """Return a digest of what results depend on; ``None`` outside a git checkout."""
     command = "git ls-files -z --cached --others --exclude-standard".split()
+    command.append(f":!{RECORD}")
     listing = subprocess.run(command, cwd=root, capture_output=True, text=True)
     if listing.returncode or not listing.stdout:
         return None
@@ -28,7 +31,8 @@ def fingerprint(root: Path) -> str | None:
         if (root / name).is_file()
     ]
     packages = sorted({f"{x.name} {x.version}" for x in metadata.distributions()})
-    facts = files, packages, sys.version, [os.environ.get(x) for x in VARIABLES]
+    python = platform.python_version()
+    facts = files, packages, python, [os.environ.get(x) for x in VARIABLES]
     return hashlib.sha256(repr(facts).encode()).hexdigest()
 
 
@@ -36,6 +40,7 @@ class Passes:
     """A plugin that reads and extends a file with the name of each passed case."""
 
     def __init__(self, path: Path, writes: bool) -> None:
+        path.parent.mkdir(exist_ok=True)
         path.touch()
         self.path = path
         self.writes = writes
@@ -77,7 +82,7 @@ def pytest_configure(config: pytest.Config) -> None:
             config.pluginmanager.register(Passes(Path(path), writes=False))
     elif config.getoption("resume"):
         if digest := fingerprint(config.rootpath):
-            path = config.cache.mkdir("passes") / digest
+            path = config.rootpath / RECORD / digest
             config.pluginmanager.register(Passes(path, writes=True))
         else:
             print("--resume: this is no git checkout, so all cases run.")

@@ -1,12 +1,14 @@
 """Our steps in the comparison with PyTorch on GPT-2 have the right numbers."""
 
 import importlib
+import json
 from pathlib import Path
 
 import jax
 import numpy as np
 import optax
 import pytest
+from pages import Page
 
 
 @pytest.fixture
@@ -78,6 +80,29 @@ def test_what_if_predicts_the_time_of_the_bytes_on_the_link(gpt2, facts):
     wire = 8 * 1538 / 1448  # seconds of 100 MB, with Ethernet's headers
     for case, share in {"exact": 1, "bytegrad": 1 / 4, "diloco": 1 / 3}.items():
         assert found[case] == pytest.approx(1 + share * wire, rel=0.02)
+
+
+def test_the_pages_state_the_stored_gains_over_the_all_reduce(gpt2):
+    stored = json.loads(gpt2.RESULTS.read_text())
+    readme = Page("README.md").text
+    page = Page("docs/gpt2.md").text
+
+    def seconds(network: str, case: str) -> float:
+        return gpt2.report.seconds_to_target(stored, network, case)
+
+    def gains(network: str) -> list[float]:
+        exact, *others = (seconds(network, case) for case in gpt2.report.HEADLINE)
+        return [exact / other for other in others]
+
+    assert f"in {seconds('100mbit', 'exact'):,.0f} s with a plain all-reduce" in readme
+    assert f"loss in {seconds('100mbit', 'background_4bit'):.0f} s" in readme
+    assert f"DiLoCo takes {seconds('100mbit', 'torchft'):.0f} s" in readme
+    tie = pytest.approx(seconds("1gbit", "torchft"), rel=0.05)
+    assert seconds("1gbit", "background_4bit") == tie
+    for network in gpt2.report.NETWORKS:
+        assert f"is {gains(network)[-1]:.1f} times as fast" in readme
+    assert all(f" {gain:.1f} times" in page for gain in gains("100mbit"))
+    assert "only {:.1f}, {:.1f} and {:.1f} times".format(*gains("1gbit")) in page
 
 
 def test_torchft_gets_the_fragments_of_our_streaming(gpt2, data):

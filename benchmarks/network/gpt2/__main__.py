@@ -343,8 +343,9 @@ def main() -> int:
         is_usual = arguments.out == RESULTS
         figure = FIGURE if is_usual else arguments.out.with_suffix(".png")
         report.draw(facts, figure)
-        report.draw_bars(facts, bars := figure.with_stem(f"{figure.stem}_bars"))
-        console.print(f"complete: wrote {arguments.out}, {figure} and {bars}")
+        for name, cases in ("bars", report.BARS), ("headline", report.HEADLINE):
+            report.draw_bars(facts, cases, figure.with_stem(f"{figure.stem}_{name}"))
+        console.print(f"complete: wrote {arguments.out}, {figure} and two bar charts")
     for difference in report.differing(facts):
         console.print(f"trains differently: {difference}")
     return 1 if report.differing(facts) else 0

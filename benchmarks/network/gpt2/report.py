@@ -40,6 +40,13 @@ BARS = {
     "background_exact": "bagua_jax: streaming DiLoCo",
     "background_4bit": "bagua_jax: the same with 4 bits",
 }
+# The README's cases, all of which are ours.
+HEADLINE = {
+    "exact": "plain all-reduce",
+    "bytegrad": "8-bit gradients",
+    "powersgd": "PowerSGD",
+    "background_4bit": "4-bit streaming DiLoCo",
+}
 # Our exchanges of whole gradients are also compared with PyTorch's fastest at 1 Gbit/s.
 GRADIENTS, HOOK = ("exact", "bfloat16", "bytegrad", "powersgd"), "ddp_fp16"
 COMPRESSED_FSDP = ("fsdp_8bit", "fsdp2_bf16")
@@ -278,17 +285,19 @@ def draw(facts: dict, path: Path) -> None:
         figure.savefig(path, dpi=150)
 
 
-def draw_bars(facts: dict, path: Path) -> None:
-    """Plot the seconds to DDP's last loss, for a few cases on each network."""
+def draw_bars(facts: dict, cases: dict[str, str], path: Path) -> None:
+    """Plot the seconds to the all-reduce's last loss; the baselines are grey."""
+    size = 9, 1.2 + 0.25 * len(cases)
+    relaxed = ours.CASES.keys() - set(EXACT)
     with drawing() as plt:
-        figure, grid = plt.subplots(1, len(NETWORKS), figsize=(9, 3.4), sharey=True)
+        figure, grid = plt.subplots(1, len(NETWORKS), figsize=size, sharey=True)
         for axes, network in zip(grid, NETWORKS, strict=True):
-            ends = [seconds_to_target(facts, network, case) for case in BARS]
-            colors = ["C1" if case in ours.CASES else "grey" for case in BARS]
-            bars = axes.barh([*BARS.values()], [s or 0 for s in ends], color=colors)
+            ends = [seconds_to_target(facts, network, case) for case in cases]
+            colors = ["C1" if case in relaxed else "grey" for case in cases]
+            bars = axes.barh([*cases.values()], [s or 0 for s in ends], color=colors)
             labels = [f"{s:,.0f}" if s else "not reached" for s in ends]
             axes.bar_label(bars, labels, padding=3)
-            axes.set(title=RATES[network], xlabel="seconds to DDP's loss")
+            axes.set(title=RATES[network], xlabel="seconds to the all-reduce's loss")
             axes.margins(x=0.18)
             axes.grid(False, axis="y")
         grid[0].invert_yaxis()

@@ -1,4 +1,4 @@
-"""Time the README's cases, and plain DiLoCo against PyTorch's post-local SGD.
+"""Time DiLoCo against torchft and PyTorch, in alternating repeats.
 
 The two cases of a pair stay loaded and take turns, which needs 16 GB of memory. DDP
 mostly waits for the link, and runs alone. A repeat is a round of local steps, or one
@@ -20,14 +20,12 @@ from pathlib import Path
 
 from rich.console import Console
 
-from bagua_jax.experiments._reports.drawing.figures import drawing
 from benchmarks.network import lab, machine
 from benchmarks.network.gpt2 import __main__ as pairs
 from benchmarks.network.gpt2 import problem, report
 from benchmarks.network.versus_ddp import ROOT, Side, keep
 
-RESULTS = pairs.RESULTS.with_stem("gpt2_headline")
-FIGURE = pairs.FIGURE.with_stem("gpt2_headline")
+RESULTS = pairs.RESULTS.with_stem("gpt2_repeats")
 OURS = "background_4bit"
 CASES = {
     OURS: "bagua_jax: 4-bit streaming DiLoCo",
@@ -111,25 +109,6 @@ def table(facts: dict) -> str:
     return "\n".join(lines)
 
 
-def draw(facts: dict, path: Path) -> None:
-    """Plot the median seconds to DDP's loss, with the range of the repeats."""
-    with drawing() as plt:
-        figure, grid = plt.subplots(1, len(report.RATES), figsize=(9, 2.2), sharey=True)
-        for axes, (network, title) in zip(grid, report.RATES.items(), strict=True):
-            for case, name in CASES.items():
-                seconds = to_loss(facts, case, network)
-                middle = statistics.median(seconds)
-                spread = [[middle - min(seconds)], [max(seconds) - middle]]
-                color = "C1" if case == OURS else "grey"
-                bar = axes.barh(name, middle, xerr=spread, color=color, capsize=3)
-                axes.bar_label(bar, [f"{middle:,.0f}"], padding=3)
-            axes.set(title=title, xlabel="seconds to DDP's loss")
-            axes.margins(x=0.18)
-            axes.grid(False, axis="y")
-        grid[0].invert_yaxis()
-        figure.savefig(path, dpi=150)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
@@ -157,9 +136,7 @@ def main() -> None:
         }
         keep(facts, given.out)
     facts = json.loads(given.out.read_text())
-    figure = FIGURE if given.out == RESULTS else given.out.with_suffix(".png")
-    draw(facts, figure)
-    print(f"{facts['machine']}\n\n{table(facts)}\n\nSee {given.out} and {figure}.")
+    print(f"{facts['machine']}\n\n{table(facts)}\n\nSee {given.out}.")
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ The kinds of attack are:
 - ``wrong-key``: ZeroMQ clients with their own keys.
 - ``silent``: ZeroMQ clients that know the secret and send nothing.
 
-``python -m benchmarks.strangers --before 2ad59cb`` measures the working tree and an
+``python -m benchmarks.strangers --before COMMIT`` measures the working tree and an
 older commit in turn (Linux, some minutes), prints a table and writes
 ``benchmarks/results/strangers.json``. It exits with status 1 if a save failed, or if an
 attack cut the rate of exchanges to less than half.
@@ -56,16 +56,7 @@ def work(worker: int, addresses: list[str], files: int) -> NoReturn:
     import jax.numpy as jnp
 
     from bagua_jax.asynchrony import PairGossip, Replica
-
-    try:
-        from bagua_jax.experiments._store.checkpoint import save_worker
-    except ImportError:  # older commits have this function under another name
-        from bagua_jax.experiments.saves import (  # pyright: ignore[reportMissingImports]
-            save,
-        )
-
-        def save_worker(folder, worker, steps, state):
-            save(folder, worker, state, steps)
+    from bagua_jax.experiments._store.checkpoint import save_worker
 
     replica = Replica(jnp.full(SIZE, float(worker)))
     gossip = PairGossip(replica, worker=worker, addresses=addresses, secret=SECRET)

@@ -326,11 +326,10 @@ def refuse_graphs(tree: Any, caller: str) -> None:
     """
     # If flax.nnx is not imported, the tree cannot contain its modules.
     nnx = sys.modules.get("flax.nnx")
-    kinds = getattr(nnx, "Pytree", None) or getattr(nnx, "Module", None)
-    if kinds is None:
+    if nnx is None:
         return
-    for node in jax.tree.leaves(tree, is_leaf=lambda x: isinstance(x, kinds)):
-        if isinstance(node, kinds):
+    for node in jax.tree.leaves(tree, is_leaf=lambda x: isinstance(x, nnx.Pytree)):
+        if isinstance(node, nnx.Pytree):
             raise ValueError(
                 f"{caller}: {type(node).__name__} is an object of flax.nnx that is "
                 "updated in place, and only a copy of it could be marked as "

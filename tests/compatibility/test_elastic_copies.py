@@ -26,7 +26,7 @@ def values(state):
 @pytest.mark.parametrize("version", RELEASES)
 def test_training_continues_from_a_copy_of_two_processes(devices, tmp_path, version):
     with tarfile.open(HERE / version / "copies.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extraction_filter = tarfile.data_filter
         archive.extractall(tmp_path)
     with np.load(tmp_path / "state.npz") as a, np.load(tmp_path / "next.npz") as b:
         stored, following = dict(a), dict(b)

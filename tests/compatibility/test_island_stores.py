@@ -16,7 +16,7 @@ RELEASES = sorted(path.parent.name for path in HERE.glob("*/islands.tar.xz"))
 
 def unpack(release, folder):
     with tarfile.open(HERE / release / "islands.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extraction_filter = tarfile.data_filter
         archive.extractall(folder)
     with np.load(folder / "models.npz") as models:
         return dict(models)

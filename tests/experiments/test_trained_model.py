@@ -206,7 +206,7 @@ def test_the_file_of_a_table_predicts_from_its_cells(label, lab):
 )
 def test_runs_of_released_versions_give_their_model(archive, tmp_path, monkeypatch):
     with tarfile.open(archive) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", None)
+        files.extraction_filter = tarfile.data_filter
         files.extractall(tmp_path)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)

@@ -247,7 +247,7 @@ def test_the_core_alone_runs_the_first_example(wheel: Path, tmp_path: Path):
     python = make_environment(tmp_path / "env", only=project()["dependencies"])
     install(python, wheel, cwd=tmp_path)
     absent = {m for modules in extras.EXTRAS.values() for m in modules}
-    absent -= {"scipy", "chex"}  # jax 0.10 and optax 0.2.6 require them
+    absent -= {"scipy", "chex"}  # jax and optax 0.2.6 require them
     run(python, "-c", IN_THE_CORE, *absent, cwd=tmp_path)
     readme = Page("README.md")
     (tmp_path / "first.py").write_text(readme.code("program"))

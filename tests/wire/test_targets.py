@@ -123,7 +123,7 @@ def test_unchanged_collectives_keep_names_groups_and_weights(cluster, name):
 def test_intended_paths_match_the_compiled_program(name):
     lowered = lower_here(program(name))
     meant, sent = wire.intended(lowered), wire.count(lowered.compile())
-    paths = [  # For nested loops, jax 0.10 names only the innermost loop.
+    paths = [  # For nested loops, jax 0.11 names only the innermost loop.
         {re.sub(r"(while/body/\w+/)\1+", r"\1", c.path) for c in counted.collectives}
         for counted in (meant, sent)
     ]

@@ -20,7 +20,7 @@ from jax.extend.core import Primitive, primitives
 
 T = TypeVar("T")
 
-INLINE: Any = getattr(getattr(jax, "Inline", None), "JAX_EARLY", True)
+INLINE = jax.Inline.JAX_EARLY
 """``jax.jit(inline=...)`` that leaves no call in a jaxpr; in jax 0.12 ``True`` does."""
 
 

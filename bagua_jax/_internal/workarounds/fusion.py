@@ -4,7 +4,7 @@ Each hint names its platform, in its argument ``on`` or at the end of its name. 
 accelerator gets the hints for ``"gpu"``, which were chosen from programs for H100s.
 
 XLA's GPU compiler respects ``lax.optimization_barrier``, and so does the CPU compiler
-of jax 0.12. That of jax 0.10 removes barriers before it fuses. Neither CPU compiler
+of jax 0.12. That of jax 0.11 removes barriers before it fuses. Neither CPU compiler
 fuses across a call that is marked as not inlineable.
 
 Such a call returns its operand's buffer under a second name. If a kernel reads both

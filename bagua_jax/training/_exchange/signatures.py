@@ -97,11 +97,7 @@ def _with_objects(take, fun, args, kwargs, argnums) -> tuple[Any, ...]:
 
 def is_nnx(x: Any) -> bool:
     """Return whether x is a ``flax.nnx`` object that is updated in place."""
-    nnx = sys.modules.get("flax.nnx")
-    kinds = (
-        getattr(nnx, name, ()) for name in ("Pytree", "Module", "Rngs", "Optimizer")
-    )
-    return nnx is not None and isinstance(x, tuple(k for k in kinds if k))
+    return isinstance(x, getattr(sys.modules.get("flax.nnx"), "Pytree", ()))
 
 
 def split_nnx_objects(args: tuple, kwargs: dict[str, Any], *kinds: Any) -> tuple:

@@ -356,8 +356,6 @@ def test_arrays_that_the_model_is_made_of_are_no_averages(name):
 @pytest.mark.release
 def test_the_manuals_line_for_nnx_is_right_with_lora_and_an_ema():
     nnx = pytest.importorskip("flax.nnx")
-    if not hasattr(nnx, "EMA"):
-        pytest.skip("this flax has no EMA")
     model = nnx.LoRALinear(32, 32, lora_rank=2, rngs=nnx.Rngs(0))
     optimizer = nnx.Optimizer(model, optax.sgd(0.5), wrt=nnx.LoRAParam)
     state = model, optimizer, nnx.EMA(model, 0.5)

@@ -291,3 +291,25 @@ def test_a_step_that_needs_no_more_is_traced_once():
 
     PLACES["spmd"](lambda w, x: bagua_jax.grad(loss, "data")(w, x))
     assert len(calls) == 1
+
+
+@pytest.mark.parametrize("place", ["devices", "simulate"])
+def test_a_step_may_change_a_module_of_nnx_in_place(place):
+    class Model(nnx.Module):
+        def __init__(self):
+            self.w = nnx.Param(jnp.asarray(W))
+
+    def step(model, x):
+        model.w[...] -= ours(jnp.tanh)(model.w[...], x)
+        return model
+
+    found = getattr(Workers, place)(4, "data").spmd(step, (P(), "batch"))(Model(), X)
+    assert distance(found.w[...], W - jax.grad(loss_with(jnp.tanh))(W, X)) < 1e-6
+
+
+def test_a_step_that_is_traced_again_gets_its_arguments_unchanged():
+    def step(w, batch):
+        return plain_grad(foreign)(w, batch.pop("x"))
+
+    found = Workers.devices(4, "data").spmd(step, (P(), "batch"))(W, {"x": X})
+    assert distance(found, jax.grad(loss_with(foreign))(W, X)) < 1e-6

@@ -48,7 +48,12 @@ def of_step(step: Callable[..., Any]) -> Callable[..., Any]:
                 f"all workers, so jax.grad would be wrong. {cure}"
             )
 
-    return lambda *args: call(step, args, require_own_gradients)[0]
+    # A step may change its arguments in place. So each trace gets its own containers,
+    # which are made inside of it, because NNX lets only that trace change them.
+    def on_copies(*args: Any) -> Any:
+        return step(*jax.tree.map(lambda x: x, args))
+
+    return lambda *args: call(on_copies, args, require_own_gradients)[0]
 
 
 def call(

@@ -167,6 +167,24 @@ def test_other_divisions_are_accepted(devices, name, rows):
     assert lower(OTHER_LOSSES[name], accuracy, rows=rows)
 
 
+def test_a_count_may_be_summed_over_one_axis_after_the_other(devices):
+    axes = "node", "local"
+    mesh = jax.make_mesh((2, 2), axes, devices=jax.devices()[:4])
+    tx = gradient_allreduce(axis_name=axes)
+
+    def total(x):
+        return jax.lax.psum(jax.lax.psum(x.sum(), "local"), "node")
+
+    @bagua_jax.data_parallel(mesh, axis=axes)
+    def step(w, x, mask):
+        grad = bagua_jax.grad(lambda w: total(w * x * mask) / total(mask), axes)(w)
+        return tx.update(grad, tx.init(w))[0]
+
+    mask = jnp.array([1.0, 0, 1, 1, 1, 1, 1, 1])
+    found = step(jnp.zeros(()), jnp.arange(8.0), mask)
+    np.testing.assert_allclose(found, 27 / 7, rtol=1e-6)
+
+
 def test_gradients_that_are_weighted_by_hand_are_accepted(devices):
     weighted = lambda g, m: g * (4 * m.sum() / psum(m.sum()))  # noqa: E731
     assert lower(OWN_MEANS["plain"], then=weighted)

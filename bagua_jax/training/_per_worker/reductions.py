@@ -13,7 +13,7 @@ from typing import Any
 
 import jax.numpy as jnp
 
-from bagua_jax._internal import jaxprs
+from bagua_jax._internal import jaxprs, replication
 from bagua_jax._internal.jaxprs import forms, kinds
 
 LOSS = "bagua_jax.loss"
@@ -108,9 +108,14 @@ class _Reader:
         if not _is_float(out):
             mark &= ~_Is.MODEL
         mark |= self._counts(eqn, inputs, out)
-        if eqn.primitive.name in kinds.AGREEING and self._axes <= {*forms.axes_of(eqn)}:
+        if eqn.primitive.name in kinds.AGREEING and self._covers_all_axes(eqn):
             mark &= ~(_Is.OWN | _Is.COUNT)
         return mark
+
+    def _covers_all_axes(self, eqn: Any) -> bool:
+        """Return whether a collective names all axes over which its operands differ."""
+        typed = {a for v in eqn.invars for a in replication.varying_axes(v.aval)}
+        return (typed & self._axes or self._axes) <= {*forms.axes_of(eqn)}
 
     def _counts(self, eqn: Any, inputs: list[_Is], out: Any) -> _Is:
         """Return the marks that concern a division by a count."""

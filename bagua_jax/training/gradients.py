@@ -251,6 +251,8 @@ def value_and_grad(
             params = tuple(own[k] for k in differentiated)
             params = params[0] if isinstance(argnums, int) else params
             grads = _as_with_types(grads, params, loss, axis_name)
+        elif replication.infers_types():  # as with types, also for constant gradients
+            grads = primitives.worker_local(grads, axis_name)
         if share is not None:
             grads = jax.tree.map(lambda g: _drop_not_finite(g, share), grads)
         sample_weights.note(grads, total)

@@ -313,3 +313,41 @@ def test_a_step_that_is_traced_again_gets_its_arguments_unchanged():
 
     found = Workers.devices(4, "data").spmd(step, (P(), "batch"))(W, {"x": X})
     assert distance(found, jax.grad(loss_with(foreign))(W, X)) < 1e-6
+
+
+def with_second_model(first_gradient):
+    """Return a step whose second gradient relies on the sum of ``jax.grad``."""
+
+    def step(w, x):
+        mean_loss = lambda w: lax.pmean(loss_with(jnp.tanh)(w, x), "data")  # noqa: E731
+        return first_gradient(w, x), jax.grad(mean_loss)(w)
+
+    return step
+
+
+def test_a_kernel_in_our_gradient_leaves_the_sum_of_another_gradient():
+    def first(w, x):
+        return mean_of(bagua_jax.grad(lambda w: jnp.sum(foreign(x) @ w), "data")(w))
+
+    _, second = PLACES["spmd"](with_second_model(first))
+    assert second.shape == W.shape
+    assert distance(second, jax.grad(loss_with(jnp.tanh))(W, X)) < 1e-6
+
+
+@pytest.mark.parametrize(
+    "first",
+    [plain_grad(foreign), lambda w, x: ours(jnp.tanh)(w, from_zeros(x))],
+    ids=["kernel", "scan"],
+)
+def test_a_second_gradient_that_relies_on_the_sum_is_refused(first):
+    with pytest.raises((TypeError, ValueError), match="which runs any model"):
+        PLACES["spmd"](with_second_model(first))
+
+
+def test_an_unused_parameter_has_an_own_gradient_in_a_step_without_types():
+    def step(w, x):
+        x = from_zeros(x)
+        return mean_of(bagua_jax.grad(lambda p: jnp.mean(x @ p[0]), "data")((w, w)))
+
+    _, unused = PLACES["spmd"](step)
+    np.testing.assert_array_equal(unused, np.zeros_like(W))

@@ -64,6 +64,8 @@ def untyping_kernels(jaxpr: Any, is_differentiated: bool = False) -> list[bool]:
     """List the kernels whose results lose a varying type; true if differentiated."""
     found = []
     for eqn in jaxpr.eqns:
+        if eqn.params.get("name") == "untyped_model":  # its types have been inferred
+            continue
         form = forms.nested(eqn)
         is_known = isinstance(form, forms.Known)
         if is_known or (not kinds.is_ordinary(eqn) and not forms.axes_of(eqn)):
@@ -74,6 +76,41 @@ def untyping_kernels(jaxpr: Any, is_differentiated: bool = False) -> list[bool]:
             elif any(_typed(eqn.invars) - _typed([x]) for x in eqn.outvars):
                 found.append(is_inside)
     return found
+
+
+def has_undeclared_gradient(jaxpr: Any) -> bool:
+    """Return whether an output has a gradient that nobody takes for a worker's own.
+
+    With types, JAX might have summed it. Algorithms and ``bagua_jax.value_and_grad``
+    label the gradients of a jaxpr without types, and one label serves a backward pass.
+    """
+    declared: set[int] = set()
+
+    # A mark has the equations with which backward passes have begun.
+    def run(body: forms.Body, inputs: list[frozenset]) -> list[frozenset]:
+        consts = [frozenset()] * len(body.jaxpr.constvars)
+        return running.evaluate(
+            body.jaxpr, consts, inputs, equation, lambda _: frozenset()
+        )
+
+    def equation(eqn: Any, inputs: list[frozenset]) -> list[frozenset]:
+        mark = _union(inputs)
+        label = forms.label(eqn) or ""
+        scopes = str(eqn.source_info.name_stack)
+        if "transpose(" in scopes:
+            mark = mark or frozenset({id(eqn)})
+        elif "jvp(" in scopes:  # a later gradient says nothing of an earlier one
+            mark = frozenset()
+        elif label.startswith((replication.VARIES, replication.MUST_VARY)):
+            declared.update(mark)
+        elif kinds.is_copy(eqn):
+            return inputs
+        elif isinstance(form := forms.nested(eqn), forms.Known):
+            return flow.settle(form, inputs, _union, run)[1]
+        return [mark] * len(eqn.outvars)
+
+    outputs = run(forms.Body(jaxpr), [frozenset()] * len(jaxpr.invars))
+    return any(mark and mark.isdisjoint(declared) for mark in outputs)
 
 
 @dataclasses.dataclass

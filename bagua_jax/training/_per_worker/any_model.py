@@ -33,7 +33,8 @@ def of_step(step: Callable[..., Any]) -> Callable[..., Any]:
         equations = list(forms.all_equations(jaxpr))
         has_loss = any(forms.label(eqn) in reductions.LOSSES for eqn in equations)
         has_backward = any(forms.is_backward(eqn, False) for eqn in equations)
-        if has_backward and not has_loss and not in_optax.has_algorithm(jaxpr):
+        is_plain = has_backward and not has_loss and not in_optax.has_algorithm(jaxpr)
+        if is_plain or differing.has_undeclared_gradient(jaxpr):
             axes = replication.manual_axes()
             cure = (
                 "Take the gradient with bagua_jax.value_and_grad(loss_fn, "

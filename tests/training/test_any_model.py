@@ -315,6 +315,44 @@ def test_a_step_that_is_traced_again_gets_its_arguments_unchanged():
     assert distance(found, jax.grad(loss_with(foreign))(W, X)) < 1e-6
 
 
+@pytest.mark.release_except("ours-spmd")
+@pytest.mark.parametrize(
+    ("way", "place"),
+    [(ours, "spmd"), (ours, "by hand"), (plain_grad, "data_parallel")],
+    ids=lambda x: getattr(x, "__name__", x),
+)
+def test_a_kernel_gets_the_same_gradient_without_jit(way, place):
+    with jax.disable_jit():
+        found = PLACES[place](way(foreign))
+    assert distance(found, jax.grad(loss_with(foreign))(W, X)) < 1e-6
+
+
+@pytest.mark.release_except("debug_nans")
+@pytest.mark.parametrize("flag", ["debug_nans", "disable_jit"])
+def test_under_a_flag_an_ordinary_loss_runs_once_for_each_call_of_the_step(flag):
+    printed = []
+
+    def step(w, x):
+        batch = {"x": x}
+
+        def loss(w):
+            x = batch.pop("x")
+            printed.append(str(x))
+            return jnp.mean(x @ w)
+
+        return bagua_jax.grad(loss, "data")(w)
+
+    with getattr(jax, flag)(True):
+        PLACES["spmd"](step)
+    assert len(printed) == 2
+    assert flag != "disable_jit" or f"{X[0, 0, 0]:.3f}"[:-1] in printed[-1]
+
+
+def test_without_jit_a_condition_on_a_value_has_a_cure():
+    with jax.disable_jit(), pytest.raises(TypeError, match="is first traced"):
+        PLACES["spmd"](lambda w, x: w if lax.pmean(x.sum(), "data") > 0 else -w)
+
+
 def with_second_model(first_gradient):
     """Return a step whose second gradient relies on the sum of ``jax.grad``."""
 

@@ -17,9 +17,19 @@ import jax
 from jax.core import Tracer, eval_jaxpr
 
 from bagua_jax._internal import debugging, in_optax, replication
-from bagua_jax._internal.jaxprs import differing, forms
+from bagua_jax._internal.jaxprs import differing, forms, kinds
 from bagua_jax._internal.patches import untyped
 from bagua_jax.training._per_worker import reductions
+
+# Under JAX's flags for debugging, a function is called again after its trace. With
+# these two, a loss inside of it is called only once for each call of that function.
+_WILL_BE_CALLED = jax.make_user_context(False)
+_IS_ORDINARY = jax.make_user_context(False)
+
+_NEEDS_VALUES = (
+    jax.errors.ConcretizationTypeError,
+    jax.errors.TracerArrayConversionError,
+)
 
 
 def of_step(step: Callable[..., Any]) -> Callable[..., Any]:
@@ -74,19 +84,31 @@ def call(
         are then those of ``jax.vmap``, and none can be taken from outside.
     """
     axes = replication.manual_axes()
-    if not axes or not replication.is_typed(axes) or debugging.is_eager():
+    if not axes or not replication.is_typed(axes) or _IS_ORDINARY.value:
         return function(*args), False
     refusal = None
+    needs_frames = debugging.is_on() and not _WILL_BE_CALLED.value
     try:
-        typed = _Traced(lambda: function(*args))
+        with _WILL_BE_CALLED(debugging.is_on()):
+            typed = _Traced(lambda: function(*args))
     except (TypeError, ValueError) as error:
+        if needs_frames and debugging.is_eager() and isinstance(error, _NEEDS_VALUES):
+            error.add_note(
+                "With jax_disable_jit, a worker's function is first traced, to find "
+                "its kernels. So use print(x) or breakpoint(), but no float(x) or if x."
+            )
+            raise
         if not replication.is_about_types(error) or _is_of_an_optimizer(error):
             raise
         refusal = error
     else:
         untyping = differing.untyping_kernels(typed.jaxpr)
-        if not untyping:  # a search for NaN needs the user's frames on the stack
-            return function(*args) if debugging.is_on() else typed.run(), False
+        if not untyping and needs_frames:
+            names = (x.primitive.name for x in forms.all_equations(typed.jaxpr))
+            with _IS_ORDINARY(kinds.RETYPE not in names):
+                return function(*args), False
+        if not untyping:
+            return typed.run(), False
         if not any(untyping):  # no derivative has relied on their types
             return typed.run(differing.read(typed.jaxpr).outputs, axes), False
 
@@ -161,8 +183,11 @@ class _Traced:
             with untyped.types_off():
                 return eval_jaxpr(self.jaxpr, self._consts)
 
-        # An inlined jit would be faster, but loses the user's lines.
-        arrays = eval_jaxpr(self.jaxpr, self._consts) if has_types else untyped_model()
+        if has_types:  # an inlined jit would be faster, but loses the user's lines
+            arrays = eval_jaxpr(self.jaxpr, self._consts)
+        else:
+            with jax.disable_jit(False):
+                arrays = untyped_model()
         if varying is not None:
             wanted = (x.intersection(axes) for x in varying)
             arrays = list(map(_with_type, arrays, wanted))

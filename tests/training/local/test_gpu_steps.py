@@ -472,6 +472,19 @@ def test_noise_in_the_gradient_of_each_example_is_each_workers_own():
     assert distance(models[0], models[1]) > 0.1
 
 
+def test_noise_that_a_matrix_has_correlated_is_equal_too():
+    def plain(state, x):
+        key, now = jax.random.split(state["key"])
+        grad = jax.grad(lambda w: jnp.mean(x @ w))(state["params"])
+        noise = PARAMS["w"] @ jax.random.normal(now, (D,))
+        return {"params": state["params"] - (grad + noise), "key": key}
+
+    first = {"params": PARAMS["gain"], "key": jax.random.key(0)}
+    x = np.ones((6, D), "f")
+    state = wrap(plain, 3, NEVER, donate=False)(first, x)
+    assert distance(state["each"]["params"], plain(first, x)["params"]) < 1e-6
+
+
 def test_langevins_noise_is_equal_without_jax_grad_too():
     def plain(state, x):
         key, now = jax.random.split(state["key"])

@@ -43,10 +43,11 @@ def made_equal(closed: Any, weights: Collection[int]) -> Any:
         return closed
     body = forms.Body.of(closed)
     read_by_model: set[_Path] = set()
+    multiplied: set[_Path] = set()  # by a model without a gradient, or a preconditioner
     inputs = [_Mark()] * len(body.jaxpr.invars)
-    outputs = _follow(body, inputs, (), read_by_model)
+    outputs = _follow(body, inputs, (), read_by_model, multiplied)
     reached = _join([outputs[k] for k in weights])
-    equal = (reached.alone | reached.added) - read_by_model
+    equal = ((reached.alone - multiplied) | reached.added) - read_by_model
     return pairs.closed(_marked(body, equal)) if equal else closed
 
 
@@ -59,7 +60,11 @@ def _join(marks: Sequence[_Mark]) -> _Mark:
 
 
 def _follow(
-    body: forms.Body, inputs: list[_Mark], around: _Path, read_by_model: set[_Path]
+    body: forms.Body,
+    inputs: list[_Mark],
+    around: _Path,
+    read_by_model: set[_Path],
+    multiplied: set[_Path],
 ) -> list[_Mark]:
     def equation(eqn: Any, marks: list[_Mark]) -> Sequence[_Mark]:
         name = eqn.primitive.name
@@ -67,7 +72,8 @@ def _follow(
         mark = _join(marks)
         scopes = str(eqn.source_info.name_stack)
         if isinstance(form := forms.nested(eqn), forms.Known) and "jvp(" not in scopes:
-            run = lambda body, marks: _follow(body, marks, path, read_by_model)  # noqa: E731
+            found = read_by_model, multiplied
+            run = lambda body, marks: _follow(body, marks, path, *found)  # noqa: E731
             return jaxprs.settle(form, marks, _join, run)[1]
         if "jvp(" in scopes:
             read_by_model.update(mark.alone)
@@ -80,10 +86,11 @@ def _follow(
             mark = _Mark(has_gradient=mark.has_gradient)
         elif name in kinds.SIGNED_SUMS and mark.has_gradient:
             mark = _Mark(frozenset(), mark.alone | mark.added, has_gradient=True)
-        elif name in kinds.CONTRACTIONS or (name in kinds.LOOKUPS and marks[1:]):
+        elif name in kinds.CONTRACTIONS:
+            multiplied.update(mark.alone)
+        elif name in kinds.LOOKUPS:
             # An index selects data, but a lookup in the noise itself only moves it.
-            read = marks if name in kinds.CONTRACTIONS else marks[1:]
-            read_by_model.update(_join(read).alone)
+            read_by_model.update(_join(marks[1:]).alone)
         return [_Mark() if _is_flag(x) else mark for x in eqn.outvars]
 
     consts = [_Mark()] * len(body.jaxpr.constvars)

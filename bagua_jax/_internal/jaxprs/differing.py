@@ -166,7 +166,7 @@ class _Reader:
         return [axes] * len(eqn.outvars)
 
 
-def _union(marks: Sequence[Axes]) -> Axes:
+def _union[T](marks: Sequence[frozenset[T]]) -> frozenset[T]:
     return frozenset().union(*marks)
 
 

@@ -43,6 +43,7 @@ def faults_of(top: Path, version: str, name: str, arguments: dict, **fields) -> 
 ISLANDS = {"folder": "async-islands-a-s0"}
 FREE = {"folder": "async-a-s0", "optimizer": OptimizerConfig("schedule_free_sgd")}
 PRODIGY = {"start_from": "a", "optimizer": OptimizerConfig("prodigy", "cosine(1)")}
+ROUNDED = {"rounding": "stochastic", "name": "blockwise"}
 FAULTS = {
     "outer model": (19, "streaming_diloco", {"local_steps": 4}, {}),
     "tolerated no": (19, "fedavg", {"aggregator": "trimmed_mean(0.1)"}, {"workers": 5}),
@@ -54,6 +55,14 @@ FAULTS = {
         "compressed_mean",
         {"compressor": "blockwise", "error_feedback": "none"},
         {},
+    ),
+    "blockwise without": (19, "diana", {"compressor": {"name": "blockwise"}}, {}),
+    "next to a much": (19, "compressed_mean", {"compressor": ROUNDED}, {}),
+    "whatever compute": (
+        19,
+        "bytegrad",
+        {},
+        {"task": "language(width=24)", "compute": "bfloat16"},
     ),
     "a variable": (18, "ef_sgd", {"compressor": "${CODEC}"}, {}),
     "another value": (18, "decentralized", {"topology": "${GRAPH}"}, {}),

@@ -147,7 +147,8 @@ _TRUTH_WORD = r"\b(label|clients|ignore|keep) *= *(\[([^\]]*,)? *)?(?i:on|yes) *
 
 _ROUNDS_OF_OUTER_MODEL = {"has_server": False, "was_scored_inside_a_round": True}
 
-_BLOCKWISE = {"algorithm.compressor": ("blockwise",)}
+_IS_BLOCKWISE = r"^(?=blockwise\b|\{[^{]*'name': 'blockwise')"  # a call or a mapping
+_BLOCKWISE = {"algorithm.compressor": _IS_BLOCKWISE}
 _WITHOUT_FEEDBACK = "compressed_sgd", "diana", "marina", "ecd_psgd", "quantized_gossip"
 _WITH_A_CHOICE = (  # an unbiased compressor has no feedback in them by default
     *("compressed_mean", "diloco", "streaming_diloco", "qadam"),
@@ -191,8 +192,13 @@ ROWS = (
         "to a much larger one",
         _BLOCKWISE | {_NAME: _WITHOUT_FEEDBACK},
         _BLOCKWISE | {_NAME: Not(("qadam",)), "algorithm.error_feedback": "none"},
-        {"algorithm.compressor": r"^blockwise\b.*stochastic"}
+        {"algorithm.compressor": f"{_IS_BLOCKWISE}.*stochastic"}
         | {_NAME: _WITH_A_CHOICE, "algorithm.error_feedback": Not("worker|owner|both")},
+    ),
+    Correction(
+        "0.19",
+        "the task language, which computed in float32 whatever compute said",
+        {"task": ("language",), "compute": ("bfloat16", "float64")},
     ),
     # --- 0.18 ---
     Correction(

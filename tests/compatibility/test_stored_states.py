@@ -1,6 +1,5 @@
 """This version can load the states that released versions stored, and keep training."""
 
-import dataclasses
 import functools
 import pickle
 import re
@@ -48,10 +47,6 @@ CONVERTED = (*states.RELATIVE, *states.STAMPED, "zero_one_adam")
 def loop_of(name: str, version: str = "2ad59cb") -> checks.Training:
     """Compile the loop of a stored run."""
     case = states.case_of(name, STORED[version][name].options)
-    if name in states.NOT_FED_BACK and FORMATS.get(version, 9) < 9:
-        codec = case.options["compressor"]
-        codec = codec._replace(facts=codec.facts._replace(block=None))
-        case = dataclasses.replace(case, options={**case.options, "compressor": codec})
     return checks.training(states.WORKERS, case, states.start)
 
 

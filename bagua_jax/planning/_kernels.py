@@ -34,6 +34,8 @@ _CONTROL = {  # opcode -> attributes that name the computations that it runs
     "call": ("to_apply",),
     "async-start": ("calls",),
 }
+# A slice of their result is counted as the same share of each operand.
+_JOINS = ("concatenate", "pad")
 # A fusion is named after the first of these operations that it contains.
 _KINDS = ("scatter", "sort", "dot", "convolution", "gather", "transpose", "reduce")
 
@@ -170,7 +172,8 @@ def _fusion_bytes(body: dict[str, _Instruction]) -> float:
             elif user.opcode == "scatter" and position < len(_updates(user)):
                 parts += _elements(body[_updates(user)[position]]) / size
             elif user.opcode != "dynamic-update-slice" or position > 0:
-                whole = max(whole, needed[user.name] if _elements(user) == size else 1)
+                is_copy = _elements(user) == size or user.opcode in _JOINS
+                whole = max(whole, needed[user.name] if is_copy else 1)
         needed[op.name] = min(1, parts + whole)
 
     def written(op: _Instruction) -> float:

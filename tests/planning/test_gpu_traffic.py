@@ -75,6 +75,22 @@ def test_a_kernel_moves_only_the_parts_that_it_reads_and_writes():
     ]
 
 
+@pytest.mark.parametrize("join", ["concatenate(%a, %a)", "pad(%a, %zero)"])
+def test_a_slice_of_joined_arrays_does_not_read_them_whole(join):
+    program = f"""HloModule step
+%joined (a: f32[1000]) -> f32[20] {{
+  %a = f32[1000]{{0}} parameter(0)
+  %zero = f32[] constant(0)
+  %long = f32[2000]{{0}} {join}
+  ROOT %part = f32[20]{{0}} slice(%long), slice={{[0:20]}}
+}}
+ENTRY %main (x: f32[1000]) -> f32[20] {{
+  %x = f32[1000]{{0}} parameter(0)
+  ROOT %y = f32[20]{{0}} fusion(%x), kind=kLoop, calls=%joined
+}}"""
+    assert traffic(kernels(program)) == 40 + 80  # a hundredth of x, and the result
+
+
 @pytest.mark.parametrize(
     ("control", "busiest", "quietest"),
     [

@@ -23,7 +23,7 @@ from bagua_jax.compressors.topk import largest_of_rows
 from bagua_jax.primitives import AxisName, Errors
 from bagua_jax.primitives._encoding import encoded
 from bagua_jax.primitives._excess import dtypes_of, warn_of_gather
-from bagua_jax.primitives._gathered import count_pieces
+from bagua_jax.primitives._gathered import count_pieces, gather
 
 # Memory is read in sectors of eight float32. Visiting single entries moves fewer bytes
 # than a whole pass only if there is at most one of them in so many.
@@ -160,14 +160,13 @@ def cosine_averaging(
     def gathered_mean(tiling, own, size):
         """Average the coefficients of whole blocks, and transform the means back."""
         coded, _ = encoded(code, None, own.values)
-        messages, unpack = primitives.gather_messages(
-            own._replace(values=coded), axis_name=axis_name
-        )
         like = jax.ShapeDtypeStruct(own.values.shape, own.values.dtype)
+        dense = like.update(shape=(size,))
+        gathered = gather(own._replace(values=coded), code, dense, axis_name)
 
         def mean(tiling, messages):
             def entries(sender):
-                sent = unpack(messages, sender)
+                sent = gathered.unpack_one(messages, sender)
                 places = tiling.places(sent.indices, size)
                 return places, code.decompress(sent.values, like)
 
@@ -176,7 +175,7 @@ def cosine_averaging(
             means = _mean_over_senders(entries, messages, size, sparse)
             return tiling.blocks(tiling.transform(means, inverse=True))
 
-        return tiling.run(mean, messages)
+        return tiling.run(mean, gathered.packed)
 
     def mean_in_pieces(tiling, own, size, pieces):
         """Do ``gathered_mean`` for some of the blocks at a time."""

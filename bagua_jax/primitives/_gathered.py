@@ -10,6 +10,7 @@ from jax.typing import ArrayLike
 
 from bagua_jax._internal import link_notes
 from bagua_jax._internal.replication import (
+    AxisName,
     axis_size,
     inside_shard_map,
     varying_axes,
@@ -28,10 +29,12 @@ _GATHERED_BYTES = 8
 _MIN_GATHERED_BYTES = 2**25  # fewer bytes are not worth another message
 
 
-def gather(payload: Payload, compressor: Compressor, like: Any, axis: str) -> Messages:
+def gather(
+    payload: Payload, compressor: Compressor, like: Any, axis_name: AxisName
+) -> Messages:
     """Gather the payloads of vectors like ``like``, for a mean of them."""
     with link_notes.of_a_mean(like.size * like.dtype.itemsize):
-        packed, unpack_one = gather_messages(payload, axis_name=axis)
+        packed, unpack_one = gather_messages(payload, axis_name=axis_name)
     unpack_rows = functools.partial(unpack, like=payload)
     return Messages(packed, unpack_one, unpack_rows, compressor.facts.name)
 

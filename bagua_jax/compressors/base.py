@@ -128,6 +128,7 @@ def require_key(name: str, key: jax.Array | None) -> jax.Array:
     if key is None:
         raise ValueError(
             f"{name}: it draws random numbers, and key is None. Pass a PRNG key to "
-            "compress, or to the primitive that calls it."
+            "compress, or to the primitive that calls it. In an algorithm, "
+            "plan.map(..., keys=client.shared_key) gives each bucket a key."
         )
     return key

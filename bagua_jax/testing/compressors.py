@@ -196,17 +196,20 @@ def places_agree(compressor: Compressor) -> None:
 def form_is_true(compressor: Compressor) -> None:
     """Entries have distinct places, and blocks do not depend on their neighbours."""
     form, key = form_of(compressor), jax.random.key(4)
-    x = jnp.asarray(_test_vectors(5000)["heavy tails"])
+    vectors = _test_vectors(5000)
     if (read := form.entries) is not None:
 
+        @jax.jit
         def places_of(x):
             return read(compressor.compress(key, x, compressor.init(x))[0], x)[0]
 
-        places = np.asarray(jax.jit(places_of)(x))
-        assert places.min() >= 0, f"it reads the place {places.min()}"
-        inside = places[places < len(x)]
-        assert len(set(inside)) == len(inside), "it reads a place twice"
+        for name, x in vectors.items():  # a spike leaves room for padding
+            places = np.asarray(places_of(x))
+            assert places.min() >= 0, f"{name}: it reads the place {places.min()}"
+            inside = places[places < len(x)]
+            assert len(set(inside)) == len(inside), f"{name}: it reads a place twice"
     if form.blocks is not None:
+        x = vectors["heavy tails"]
         lengths = 2999, 1300, 701
         together, alone = (
             jax.jit(functools.partial(_round_trip, in_pieces(codec, lengths)))(x, key)
@@ -222,8 +225,9 @@ CHECKS: dict[Callable[..., None], str] = {
     zero_is_zero: "If a scale is zero, decode zeros.",
     errors_are_as_stated: "Check the decoder's signs and scales. State a bound that "
     "holds for every vector, or None, and unbiased=True only if that holds.",
-    is_nearer_than_zero: "Check the decoder's signs, scales and order. If such an "
-    "error is meant, state unbiased=True, or a delta of 0 or less.",
+    is_nearer_than_zero: "Check the decoder's signs, scales and order, and cast "
+    "unsigned codes before you subtract from them. If such an error is meant, state "
+    "unbiased=True, or a delta of 0 or less.",
     non_finite_values_are_seen: "Use jnp.isfinite or compressors.numerics to find "
     "values that are not finite; a floating-point maximum may drop NaN.",
     places_agree: "Draw random numbers from the given key, by shape alone.",

@@ -367,6 +367,16 @@ def test_a_false_form_is_detected():
         checks_of_codecs.form_is_true(twice.compressor(TOP.compress, facts))
 
 
+def test_padding_at_place_zero_is_detected():
+    def compress(key, x, state):
+        (places,) = jnp.nonzero(jnp.abs(x) > 1e-3, size=x.size // 10)
+        return (places, x[places]), state
+
+    form = compressors.Entries(lambda payload, _: payload)
+    with pytest.raises(AssertionError, match="a spike: it reads a place twice"):
+        checks_of_codecs.form_is_true(form.compressor(compress, TOP.facts))
+
+
 @pytest.mark.release
 def test_a_compressor_with_its_own_random_generator_is_detected():
     rng = np.random.default_rng(0)

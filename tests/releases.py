@@ -20,6 +20,7 @@ RELEASES = {
     "9e203c84": ("0.15.0", 6),
     "7a456a10": ("0.16.0", 6),
     "c804d91c": ("0.17.0", 7),
+    "1a6b6c84": ("0.18.0", 8),
 }
 """The version and the file format of each release, the oldest first."""
 

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 from compatibility import places, stored_runs
+from releases import FORMATS
 
 from bagua_jax import experiments
 from bagua_jax.algorithms import moments
@@ -29,8 +30,10 @@ def test_a_run_continues_to_its_numbers(release, place, tmp_path, monkeypatch, d
     for run in then:
         (run / "summary.json").unlink()
 
-    # The records of one_bit_adam have no correction of the bias after the warm-up.
-    monkeypatch.setattr(moments, "unbiased", lambda moment, decay, step: moment)
+    # Until 0.17, one_bit_adam had no correction of the bias after the warm-up.
+    is_biased = FORMATS[release] < 8
+    if is_biased:
+        monkeypatch.setattr(moments, "unbiased", lambda moment, decay, step: moment)
     is_launched = "launch" in places.COMMANDS[place]
     assert cli.main([*places.COMMANDS[place], "--experiment", place, "--reuse"]) == 0
 
@@ -41,7 +44,7 @@ def test_a_run_continues_to_its_numbers(release, place, tmp_path, monkeypatch, d
         # Other processes correct it, and so does the revision of the variance.
         (finished,) = experiments.load(run)
         is_revised = finished.settings.get("algorithm.revise_variance", True)
-        if "one_bit_adam" in run.name and (is_launched or is_revised):
+        if is_biased and "one_bit_adam" in run.name and (is_launched or is_revised):
             first = places.STOP + 1  # the loss of the restored model
             expected = {key: x for key, x in expected.items() if key[0] <= first}
         found = {key: now[run].get(key) for key in expected}

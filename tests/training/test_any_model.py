@@ -68,12 +68,11 @@ def branching(h):
 
 
 RNN = nn.RNN(nn.GRUCell(8))
+RNN_SHAPES = jax.eval_shape(lambda: RNN.init(jax.random.key(0), X))
 
 
 def rnn(h):
-    with jax.ensure_compile_time_eval():
-        shapes = jax.eval_shape(RNN.init, jax.random.key(0), X)
-    return RNN.apply(jax.tree.map(lambda x: draw(*x.shape) / 3, shapes), h)
+    return RNN.apply(jax.tree.map(lambda x: draw(*x.shape) / 3, RNN_SHAPES), h)
 
 
 LAYERS = [pallas, callback, foreign, from_zeros, branching, rnn]

@@ -7,7 +7,10 @@ import pytest
 
 from bagua_jax import aggregators, experiments
 from bagua_jax.experiments import ConfigError
+from bagua_jax.experiments._config import AlgorithmConfig, ExperimentConfig
+from bagua_jax.experiments._setup import catalog
 from bagua_jax.experiments._step import statistics
+from bagua_jax.experiments._train.asynchronous.setting import Setting, require_suitable
 from bagua_jax.experiments.tasks import from_model
 
 SITES = 5
@@ -88,6 +91,18 @@ def test_a_setting_that_tolerates_nobody_is_refused(aggregator, fields, lab):
     config = {"experiment": "e", "task": "quadratic", "output": lab.root} | fields
     with pytest.raises(ConfigError, match="tolerates no faulty"):
         experiments.run(config, algorithms=[fedavg(aggregator)])
+
+
+def test_a_quorum_of_islands_must_outvote_one_worker():
+    robust = AlgorithmConfig(
+        "diloco", arguments={"aggregator": "median", "local_steps": 4}
+    )
+    config = ExperimentConfig("e", "quadratic", algorithms=(robust,), workers=4)
+    (run,) = catalog.resolve(config)
+    islands = Setting("islands", (), quorum=3)
+    require_suitable(run, islands)
+    with pytest.raises(ConfigError, match="--quorum: median of 2 tolerates no faulty"):
+        require_suitable(run, islands._replace(quorum=2))
 
 
 def test_a_mean_on_purpose_is_accepted(lab):

@@ -36,3 +36,15 @@ def check(run: Run) -> None:
     if combined < _MAJORITY:
         cure = f"Let an exchange combine {_MAJORITY} or more, or remove the aggregator."
     raise ConfigError(f"{problem} {cure}")
+
+
+def check_quorum(run: Run, quorum: int) -> None:
+    """Raise ``ConfigError`` if islands may merge too few deltas to outvote one."""
+    aggregator = building.aggregator_of(run)
+    if aggregator is None or not quorum < _MAJORITY <= run.workers:
+        return
+    if tolerates_nobody(aggregator.breakdown, quorum):
+        raise ConfigError(
+            f"--quorum: {aggregator.name} of {quorum} tolerates no faulty worker. Wait "
+            f"for {_MAJORITY} or more, or remove the aggregator."
+        )

@@ -7,7 +7,7 @@ from bagua_jax.algorithms import REGISTRY
 from bagua_jax.algorithms.sparse_loco import sparse_exchange
 from bagua_jax.compressors.compatibility import choose_plan
 from bagua_jax.experiments._config import Run
-from bagua_jax.experiments._setup import catalog, personal
+from bagua_jax.experiments._setup import catalog, personal, tolerance
 from bagua_jax.experiments.config.messages import (
     ConfigError,
 )
@@ -100,6 +100,7 @@ def require_suitable(run: Run, setting: Setting) -> None:
         )
     if setting.exchange == "islands":
         island_options(run)
+        tolerance.check_quorum(run, setting.quorum or run.workers)
         if setting.staleness is not None:
             raise ConfigError(
                 "--staleness-bound: on islands the algorithm sets the staleness. Use "

@@ -162,18 +162,18 @@ class _Pieces(Form):
         ]
         return self._joined(rows)
 
-    def total_of_messages(
+    def mean_of_messages(
         self, messages: Messages, like: Any, weights: ArrayLike
     ) -> jax.Array:
-        def total(k, bundle):
+        def mean(k, bundle):
             own = messages._replace(
                 unpack_one=lambda *args: messages.unpack_one(*args)[k],
                 unpack_rows=lambda rows: messages.unpack_rows(rows)[k],
             )
             form = form_of(bundle.compressor)
-            return form.total_of_messages(own, bundle.row(like.dtype), weights)
+            return form.mean_of_messages(own, bundle.row(like.dtype), weights)
 
-        return self._joined([total(*pair) for pair in enumerate(self.bundles)])
+        return self._joined([mean(*pair) for pair in enumerate(self.bundles)])
 
     def _joined(self, rows: Sequence[jax.Array]) -> jax.Array:
         return lax.concatenate(_bundles.split(self.bundles, rows), 0)

@@ -16,7 +16,7 @@ ROWS = (
     "gradient_allreduce",
     "bytegrad(block=None)",
     "bytegrad",
-    "qadam(compressor=minmax_uint8)",
+    "qadam(learning_rate=0.001, compressor=minmax_uint8)",
     "decentralized",
     "low_precision_decentralized",
     "async_model_average",

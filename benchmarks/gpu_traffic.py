@@ -2,20 +2,21 @@
 
 ``python -m benchmarks.gpu_traffic`` compiles exchange, AdamW and the update of the
 parameters, and counts kernels and the bytes that they read and write. Nothing runs on
-a GPU. Needs ``bagua-jax[experiments,plan-gpu]``, and about 2 s for each row.
+a GPU. Needs ``bagua-jax[experiments,plan-gpu]``, and a few seconds for each row.
 
 Without arguments it compiles all rows, and writes benchmarks/results/gpu_traffic.json
 and the table in benchmarks/gpu_kernels.md. Rows named as in a config, such as
 ``"diloco(local_steps=30)"``, or just ``diloco``, are only printed.
 
 ``--real`` compiles the main algorithms for GPT-2 and Llama-8B with 8, 64 and 512
-workers, and also measures compile time and temporary memory, in about 45 minutes. It
+workers, and also measures compile time and temporary memory, in one or two hours. It
 stores each row when it is ready, and skips stored rows unless you name them. Names,
 ``--model`` and ``--workers`` choose a part. A row with ``memory={owners: [8, 8]}`` runs
 in a hierarchy.
 """
 
 import argparse
+import contextlib
 import functools
 import json
 import math
@@ -56,6 +57,7 @@ ROWS = (
     "compressed_mean(compressor=blockwise(8))",
     "compressed_mean(compressor=mxfp8)",
 )
+OWN_MOMENTUM = "dgc", "ef21_sgdm", "quasi_global_momentum"  # AdamW must have none
 BACKWARD = "backward_pass"  # name scope of the kernels that are not counted
 
 
@@ -144,11 +146,13 @@ def transform(
         return optax.chain(mean, optax.adamw(3e-4)), False
     name, options = arguments(row)
     place = workers_of(row, workers)
+    rate = options.get("learning_rate", 3e-4)
+    b1 = 0 if name in OWN_MOMENTUM else None
     config = ExperimentConfig(
         "traffic",
         "quadratic",
         algorithms=(AlgorithmConfig(name, arguments=options, may_diverge=True),),
-        optimizer=OptimizerConfig("adamw", 3e-4),
+        optimizer=OptimizerConfig("adamw", rate, b1=b1),
         workers=place.shape[0],
     )
     (run,) = catalog.resolve(config)
@@ -300,7 +304,8 @@ def main() -> None:
         if given.real:
             size_of = functools.partial(measure_size, limit_s=given.limit)
             return gpu_sizes.run(size_of, given.rows, given.model, given.workers, PAGE)
-        results = {row: measure(row, *where) for row in rows}
+        with contextlib.closing(rows):  # or its thread outlives an error
+            results = {row: measure(row, *where) for row in rows}
     except (ValueError, planning.CompileError) as error:
         parser.exit(1, f"{error}\n")
     for row in results if given.top else ():

@@ -238,6 +238,7 @@ BOUNDS = [  # row, model, workers; least and most bytes per parameter; most kern
 
 @pytest.mark.release_except("bytegrad(block=None)-1b-8-35-39-150")
 @pytest.mark.plan
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore::UserWarning")  # about convergence
 @pytest.mark.parametrize(("row", "model", "workers", "least", "most", "count"), BOUNDS)
 def test_memory_traffic_on_h100s_stays_within_its_bounds(
@@ -314,6 +315,14 @@ def test_the_first_table_follows_the_stored_counts(benchmark):
     assert choice.line(MEAN("blockwise(8, keep_zero=false)")) in choice.PAGE.read_text(
         "utf-8"
     )
+
+
+@pytest.mark.release
+@pytest.mark.filterwarnings("ignore::UserWarning")  # about convergence
+def test_every_row_of_the_tables_can_be_built(benchmark):
+    for row in *benchmark.ROWS, *benchmark.gpu_sizes.ROWS:
+        tx, _ = benchmark.transform(row, 8, None)
+        assert callable(tx.update), row
 
 
 def test_the_page_shows_the_stored_sizes_of_real_models(benchmark):

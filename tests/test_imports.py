@@ -210,6 +210,7 @@ INTERNALS = {
         "training._local.analysis.sources",
         "training._local.analysis.uses",
         "training._local.worker",
+        "training._per_worker.any_model",
         "training._per_worker.growth",
         "training._per_worker.home_mesh",
         "training._per_worker.mistakes",

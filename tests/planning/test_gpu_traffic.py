@@ -238,7 +238,6 @@ BOUNDS = [  # row, model, workers; least and most bytes per parameter; most kern
 
 @pytest.mark.release_except("bytegrad(block=None)-1b-8-35-39-150")
 @pytest.mark.plan
-@pytest.mark.release
 @pytest.mark.filterwarnings("ignore::UserWarning")  # about convergence
 @pytest.mark.parametrize(("row", "model", "workers", "least", "most", "count"), BOUNDS)
 def test_memory_traffic_on_h100s_stays_within_its_bounds(

@@ -238,7 +238,7 @@ class _Exchange:
         codec = ()
         if errors.owner is not None and (n := self._number_of_owners):
             parts = self._init_buckets(tree, lambda _, x: x[: -(-x.size // n)])
-            errors = errors._replace(owner=OwnParts(parts))
+            errors = errors._replace(owner=OwnParts(parts))  # pyright: ignore
         if self.is_stateful:
             codec = self._init_buckets(tree, lambda own, x: own.init(x))
         return primitives.worker_local(

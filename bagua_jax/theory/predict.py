@@ -237,8 +237,7 @@ def predict(
     def stacked(rows: Any) -> Prediction:
         both = zip(rows, values, strict=True)
         each = [_prediction(row[:6], v[4], target) for row, v in both]
-        of_loss = _of_loss(problem, np.array([row[6:] for row in rows]), shape)
-        gap, gradient = of_loss if shape else map(float, of_loss)
+        gap, gradient = _of_loss(problem, np.array([row[6:] for row in rows]), shape)
         result = Prediction(*_stack_results(each, shape))
         return result._replace(gap=gap, gradient_norm_sq=gradient)
 
@@ -269,12 +268,12 @@ def _closed(
 
 def _of_loss(
     problem: Quadratic | LossProblem, rows: np.ndarray, shape: tuple[int, ...]
-) -> tuple[np.ndarray, np.ndarray]:
-    """Return the last two columns, the gap and the gradient, in this shape."""
+) -> tuple[Any, Any]:
+    """Return the last two columns, the gap and the gradient: arrays, or two floats."""
     gap, gradient = rows.T[-2:].reshape(2, *shape)
     if isinstance(problem, LossProblem) and problem._has_foreign_gradient:
         gap = gap * math.nan
-    return gap, gradient
+    return (gap, gradient) if shape else (float(gap), float(gradient))
 
 
 def _values(case: _closed_forms.Case, largest: float, target: float | None) -> tuple:

@@ -65,7 +65,7 @@ compile_judge = functools.lru_cache(maxsize=4)(Judge)
 def _metrics_and_scores(task: Task, params: Any, test: Any, state: Any) -> dict:
     if not isinstance(task.evaluate, Evaluation):
         return task.metrics(params, test, state)
-    scored = task._replace(evaluate=task.evaluate.with_scores)
+    scored = task._replace(evaluate=task.evaluate.with_scores)  # pyright: ignore
     metrics, scores = scored.metrics(params, test, state)
     return {**metrics, _SCORES: scores}  # pyright: ignore
 

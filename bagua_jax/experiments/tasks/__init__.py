@@ -206,7 +206,8 @@ def _read_name(name: str) -> Call:
 def _untraced(task: Task) -> Task:
     """Keep JAX from reusing its traces of a task, whose globals may have changed."""
     fields = [x for x in ("init", "init_state") if callable(getattr(task, x))]
-    return task._replace(**{x: functools.partial(getattr(task, x)) for x in fields})
+    copies: dict[str, Any] = {x: functools.partial(getattr(task, x)) for x in fields}
+    return task._replace(**copies)
 
 
 def with_data(name: str, seed: int, workers: int) -> tuple[Task, Data]:

@@ -84,7 +84,8 @@ def limited(task: Task, samples: int) -> Task:
     """
     if not isinstance(task.evaluate, Chunks):
         return task
-    return task._replace(evaluate=dataclasses.replace(task.evaluate, samples=samples))
+    evaluate: Any = dataclasses.replace(task.evaluate, samples=samples)
+    return task._replace(evaluate=evaluate)
 
 
 def sample_axes(compute: Callable[[Any], Any], test: Any, size: int) -> Any:

@@ -134,7 +134,7 @@ def as_evaluated(task: Task) -> Task:
     """
     if not isinstance(task.evaluate, _Evaluation):
         return task
-    return task._replace(init=None, loss=None, data=None)
+    return task._replace(init=None, loss=None, data=None)  # pyright: ignore
 
 
 def _vector(params: Any) -> jax.Array:

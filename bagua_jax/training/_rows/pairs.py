@@ -109,7 +109,8 @@ def known_forms(few: Any, more: Any) -> tuple[forms.Known, forms.Known] | None:
     second: Any = forms.nested(more)
     if type(first) is not type(second) or len(first.bodies) != len(second.bodies):
         raise unpaired(more)
-    if isinstance(first, forms.ShardMap) and first.mesh.shape != second.mesh.shape:
+    meshes = [x.mesh.shape for x in (first, second) if isinstance(x, forms.ShardMap)]
+    if meshes and meshes[0] != meshes[1]:
         raise unpaired(more)
     return first, second
 

@@ -311,6 +311,16 @@ def test_only_a_row_that_fits_is_advised(size, shape, advised, shards):
     assert 15.99 * size / shards < chosen.memory.total < 0.75 * 85e9
 
 
+@pytest.mark.parametrize(("size", "is_left_out"), [(2e9, True), (8e9, False)])
+def test_a_verdict_says_whether_it_leaves_out_fsdp(size, is_left_out):
+    asked = question(advice.stand_in(int(size)), "25gbit", (4, 8), compute=1.0)
+    asked = asked._replace(budget=gpu_memory.Budget.of("h100"))
+    rows = answer(asked, "FSDP, 8 bits")
+    text = advice_report.verdict(rows, asked)
+    assert text.startswith("Keep the all-reduce") or not is_left_out
+    assert ("leaves out the rows with FSDP" in text) == is_left_out
+
+
 def test_if_nothing_fits_the_smallest_cluster_that_does_is_named():
     rows, asked = on_h100s(405e9, (4, 8))
     assert advice.best(rows) is None is advice_report.facts(rows, asked)["advice"]

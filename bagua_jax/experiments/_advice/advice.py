@@ -311,12 +311,16 @@ def predict(option: Option, question: Question, reference: Row) -> Row:
     return row._replace(option=option, gain=gain, run_gain=reference.step / run)
 
 
-def best(rows: Sequence[Row]) -> Row | None:
-    """Return the fitting row with the largest net gain; ``None`` to keep the first."""
+def candidates(rows: Sequence[Row]) -> list[Row]:
+    """Leave out the rows with FSDP, unless the plain step is sharded too."""
     plain = rows[0].option
     must_shard = plain.sharded or plain.in_nodes
-    alike = [row for row in rows if must_shard or not row.option.sharded]
-    alike = [row for row in alike if row.fits and row.option.can_be_advised]
+    return [row for row in rows if must_shard or not row.option.sharded]
+
+
+def best(rows: Sequence[Row]) -> Row | None:
+    """Return the fitting row with the largest net gain; ``None`` to keep the first."""
+    alike = [x for x in candidates(rows) if x.fits and x.option.can_be_advised]
     found = max(alike, key=lambda row: row.net_gain or 0.0, default=None)
     return found if found and (found.net_gain or 0.0) >= baseline.MIN_GAIN else None
 

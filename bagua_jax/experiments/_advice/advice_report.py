@@ -140,6 +140,7 @@ def verdict(rows: Sequence[Row], question: Question) -> str:
             f"{baseline.MIN_GAIN - 1:.0%} at equal loss. "
             + _layout(rows[0])
             + too_large
+            + _left_out(rows)
         )
     text = (
         f"Use {chosen.option.label}. A step is predicted to be {chosen.gain:.2f} times "
@@ -161,9 +162,17 @@ def verdict(rows: Sequence[Row], question: Question) -> str:
         text += f" Each host needs up to {memory} of memory for the background."
     if chosen.option.evidence in losses.LOCAL_STEPS:
         text += " The papers tuned their learning rates, and began without lockstep."
-    if plain != "FSDP" and any(row.option.sharded for row in rows):
-        text += " If the model must be sharded over all GPUs, add --fsdp."
-    return text
+    return text + _left_out(rows)
+
+
+def _left_out(rows: Sequence[Row]) -> str:
+    """Say that the table has rows with FSDP, if they were no candidates."""
+    if len(advice.candidates(rows)) == len(rows):
+        return ""
+    return (
+        " This advice leaves out the rows with FSDP. If you can shard the model over "
+        "all GPUs, add --fsdp."
+    )
 
 
 def _gain_with_more_room(rows: Sequence[Row], question: Question) -> str:

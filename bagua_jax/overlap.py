@@ -275,7 +275,8 @@ def _require_replicated(part: Any, axis_name: AxisName, caller: str, name: str) 
         raise ValueError(
             f"{caller}: the parameters of {name!r} are worker-local, but the exchanged "
             f"gradients are equal on all workers. Pass replicated params; {caller} "
-            "itself differentiates with respect to each worker's copy."
+            "itself differentiates with respect to each worker's copy. So use "
+            "jax.value_and_grad here, and not bagua_jax.value_and_grad."
         )
 
 

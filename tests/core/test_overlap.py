@@ -330,5 +330,5 @@ def test_worker_local_params_are_refused():
         local = bagua_jax.worker_local(params(), "workers")
         return jax.grad(chained_loss(EXACT, "workers"))(local, None, batch)
 
-    with pytest.raises(ValueError, match="'rest' are worker-local, but.*replicated"):
+    with pytest.raises(ValueError, match="'rest' are worker-local.*use jax.value"):
         workers.spmd(step, in_specs=workers.spec)(batches(8))

@@ -562,17 +562,20 @@ _OPERATIONS = {
         ("8:h100", None, "all_gather", 82.2),
         ("8:h100", None, "all_to_all", 105.6),
         ("8:h100", None, "ppermute", 237.9),
-        ("16x8:h100", None, "psum", 1395.7),
-        ("16x8:h100", Constants(400), "psum", 84.4),
+        ("16x8:h100", None, "psum", 1400.7),
+        ("16x8:h100", Constants(400), "psum", 89.4),
         ("16x8:h100", None, "all_to_all", 5145.3),
     ],
 )
 def test_latencies_match_the_recorded_predictions(
     cuda, monkeypatch, tmp_path, cluster, constants, operation, microseconds
 ):
-    """Compare with the latencies that jax 0.10.2 predicted for 16 MiB per device."""
-    if jax.__version_info__ >= (0, 12):
-        pytest.skip("another version of XLA may have another model")
+    """Compare with the latencies that jax 0.12.2 predicted for 16 MiB per device.
+
+    docs/planning.md quotes two of them.
+    """
+    if jax.__version_info__ < (0, 12, 2):
+        pytest.skip("an earlier XLA has another model between nodes")
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))
     cluster = Cluster.parse(cluster)
     x = jax.ShapeDtypeStruct((cluster.num_devices, 2**22), jnp.float32)

@@ -377,19 +377,25 @@ def saturate(x: jax.Array, dtype: DTypeLike) -> jax.Array:
     return jnp.clip(x, -limit, limit).astype(dtype)
 
 
+@traced_once
 def whole_bytes(x: jax.Array) -> jax.Array:
     """Convert integers 0 .. 255 in float32 to uint8.
 
     After adding 2^23, the integer is in the lowest bits of the float32 sum. On CPU a
     pass that computes codes takes a third less time than with XLA's conversion, which
-    checks the range.
+    checks the range. GPUs convert instead: if a kernel stores the lowest byte of a
+    float, some versions of CUDA's assembler store its value, clipped to 255.
 
     Example:
         >>> whole_bytes(jnp.array([0.0, 1.0, 127.0, 255.0])).tolist()
         [0, 1, 127, 255]
     """
-    bits = lax.bitcast_convert_type(x + jnp.float32(2**23), jnp.uint32)
-    return bits.astype(jnp.uint8)
+
+    def lowest_bits(x):
+        bits = lax.bitcast_convert_type(x + jnp.float32(2**23), jnp.uint32)
+        return bits.astype(jnp.uint8)
+
+    return lax.platform_dependent(x, cpu=lowest_bits, default=jnp.uint8)
 
 
 # --- randomness ----------------------------------------------------------------------

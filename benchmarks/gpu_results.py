@@ -33,7 +33,7 @@ AXIS = "workers"
 WORKERS = 4
 TOLERANCE = 1e-5
 """Of the relative distance. A lost rounding to float16 or TF32 gives 1e-4 or more."""
-RING = topologies.ring(WORKERS)
+RING = topologies.ring(WORKERS, self_weight=0.5)  # thirds would round ties differently
 CAST = compressors.cast("bfloat16")
 Case = Callable[[jax.Array], Any]
 

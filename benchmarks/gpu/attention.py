@@ -84,7 +84,7 @@ def _local(workers: Workers, loss: Callable, batch: Any, **options: Any) -> Any:
         jax.jit(train), mean, workers, params=lambda x: x, batch_axes=0, **options
     )
     state = step(step.init(_placed(workers, _PARAMS, P()), batch), batch)
-    return optax.tree.sub(_PARAMS, processes.fetch(step.average(state)))
+    return jax.jit(optax.tree.sub)(_placed(workers, _PARAMS, P()), step.average(state))
 
 
 WAYS = {

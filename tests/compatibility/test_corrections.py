@@ -167,13 +167,24 @@ def test_faults_that_show_in_the_files_of_a_run(tmp_path, file, touched, untouch
 
 
 @pytest.mark.parametrize(
-    ("task", "compressor", "words"),
-    [("digits", "cast(bfloat16)", "a cast"), ("libsvm(l2=1)", "topk", "TF32")],
+    ("task", "compressor", "words", "last"),
+    [
+        ("digits", "cast(bfloat16)", "a cast", 10),
+        ("libsvm(l2=1)", "topk", "TF32", 10),
+        ("digits", "minmax_uint8", "become 255", 18),
+        ("digits", None, "become 255", 18),
+    ],
 )
-def test_faults_of_gpus_name_only_their_runs(tmp_path, task, compressor, words):
-    algorithm = AlgorithmConfig("ef21", arguments={"compressor": compressor})
+def test_faults_of_gpus_name_only_their_runs(tmp_path, task, compressor, words, last):
+    algorithm = AlgorithmConfig("bytegrad")
+    if compressor:
+        algorithm = AlgorithmConfig("ef21", arguments={"compressor": compressor})
     run = Run(experiment="a", task=task, algorithm=algorithm)
-    for minor, kind, count in (10, "cpu", 0), (11, "H100", 0), (10, "H100", 1):
+    for minor, kind, count in (
+        (last, "cpu", 0),
+        (last + 1, "H100", 0),
+        (last, "H100", 1),
+    ):
         folder = tmp_path / f"{kind}{minor}"
         folder.mkdir()
         facts = {"versions": {"bagua-jax": f"0.{minor}.0"}, "devices": [kind]}

@@ -154,6 +154,8 @@ _WITH_A_CHOICE = (  # an unbiased compressor has no feedback in them by default
     *("compressed_mean", "diloco", "streaming_diloco", "qadam"),
     *("fedavg", "fedavgm", "fedadam", "fedyogi", "fedbuff"),
 )
+_WITH_BYTES = "bytegrad", "qadam", "low_precision_decentralized", "cocktail_sgd"
+_CODECS_WITH_BYTES = r"\b(blockwise|minmax_uint8|qsgd)\b"
 
 ROWS = (
     # --- 0.19 ---
@@ -199,6 +201,14 @@ ROWS = (
         "0.19",
         "the task language, which computed in float32 whatever compute said",
         {"task": ("language",), "compute": ("bfloat16", "float64")},
+    ),
+    Correction(
+        "0.19",
+        "8-bit codes on accelerators, which could all become 255 with an older CUDA",
+        _ON_ACCELERATORS | {_NAME: _WITH_BYTES},
+        _ON_ACCELERATORS | {"algorithm": _CODECS_WITH_BYTES},
+        _ON_ACCELERATORS | _CUSTOM | {"method": f"^$|{_CODECS_WITH_BYTES}"},
+        since="0.3",
     ),
     # --- 0.18 ---
     Correction(

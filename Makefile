@@ -3,7 +3,7 @@
 #   Every day:
 #     make demo          train with BAGUA's algorithms, and predict the winner on three networks
 #     make test          run the quick tests of every part, in ten minutes
-#     make gpu           check and time this package on your GPU, in ten minutes
+#     make gpu           check and time this package on your GPU, in at most half an hour
 #     make check         lint, and run the fast tests at the same time
 #     make format        format the code, and fix what ruff can fix
 #   The environment:

@@ -1,4 +1,4 @@
-"""Find out in ten minutes whether this package is right and fast on a GPU.
+"""Find out whether this package is right and fast on a GPU.
 
 ``make gpu`` installs what it needs, and runs it. benchmarks/README.md describes the
 parts. It prints one table, and writes benchmarks/results/gpu_NAME.json, where NAME is
@@ -73,7 +73,7 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     add = parser.add_argument
     add("--size", choices=rows.SIZES, help="by default the largest that fits")
-    add("--minutes", type=float, default=10.0, help="time limit of the default parts")
+    add("--minutes", type=float, default=30.0, help="time limit of the default parts")
     add("--parts", nargs="+", choices=PARTS, default=[*PARTS][:-1])
     add("--gpus", type=int, default=0, help="of all processes, if several")
     add("--network", default="", help="between hosts: a preset or a file")

@@ -208,7 +208,7 @@ ROWS = (
         _ON_ACCELERATORS | {_NAME: _WITH_BYTES},
         _ON_ACCELERATORS | {"algorithm": _CODECS_WITH_BYTES},
         _ON_ACCELERATORS | _CUSTOM | {"method": f"^$|{_CODECS_WITH_BYTES}"},
-        since="0.3",
+        since="0.2",
     ),
     # --- 0.18 ---
     Correction(

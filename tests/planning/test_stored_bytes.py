@@ -12,8 +12,8 @@ import pytest
 from jax import lax
 from jax.sharding import PartitionSpec as P
 
+from bagua_jax import algorithms, planning, primitives, topologies
 from bagua_jax import compressors as C
-from bagua_jax import planning, primitives
 from bagua_jax.compressors.numerics import whole_bytes
 
 AXIS = "workers"
@@ -73,3 +73,24 @@ def test_an_exchange_stores_no_float_as_a_byte(name, tmp_path, monkeypatch):
         return primitives.gather_mean(x, codec, axis_name=AXIS, **options)[0]
 
     assert not stored_floats(mean, tmp_path, monkeypatch)
+
+
+def chained(x):
+    tx = algorithms.bytegrad(axis_name=AXIS, error_feedback="both")
+    return tx.update(x, tx.init(x))[0]
+
+
+EIGHT_BITS = {
+    "c_lp_s": lambda x: primitives.c_lp_s(x, C.blockwise(8, 128), axis_name=AXIS)[0],
+    "d_lp_s": lambda x: primitives.d_lp_s(
+        x, C.minmax_uint8(), topologies.ring(2), axis_name=AXIS
+    ),
+    "bytegrad": chained,
+}
+
+
+@pytest.mark.plan
+@pytest.mark.release
+@pytest.mark.parametrize("name", EIGHT_BITS)
+def test_nor_do_the_programs_that_failed_on_a_gpu(name, tmp_path, monkeypatch):
+    assert not stored_floats(EIGHT_BITS[name], tmp_path, monkeypatch)

@@ -444,6 +444,7 @@ def test_a_figure_counts_rounds_if_the_config_does(lab, plain, monkeypatch):
     monkeypatch.setattr(target, lambda first, others: drawn.append(first))
     lab.draws = True
     run(lab, {"name": "local_sgd", "local_steps": 3}, **COMMON)
-    ((_, _, axis, _, (curve,)),) = drawn
-    assert axis == "rounds"
+    (figure,) = drawn
+    (curve,) = figure.curves
+    assert figure.axis == "rounds"
     np.testing.assert_allclose(curve[3][0], range(6))

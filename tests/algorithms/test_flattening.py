@@ -28,7 +28,9 @@ def test_flattening_does_not_change_training(row):
     if row.algorithm == "bytegrad":  # its blocks end where an array ends
         row = row._replace(options={**row.options, "block": None})
     if row.algorithm == "ecd_psgd":  # so do those of its compressor
-        row = row._replace(options={**row.options, "compressor": compressors.natural()})
+        codec = row.options["compressor"]
+        by_bucket = codec._replace(facts=codec.facts._replace(block=None))
+        row = row._replace(options={**row.options, "compressor": by_bucket})
     size = row.options.get("bucket_bytes", buckets.DEFAULT_BUCKET_BYTES)
     flat = bagua_jax.flattened(row.chain(AXIS), AXIS, bucket_bytes=size)
     found, _ = table.run(workers, row, STEPS, tx=flat)

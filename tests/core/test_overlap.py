@@ -330,5 +330,6 @@ def test_worker_local_params_are_refused():
         local = bagua_jax.worker_local(params(), "workers")
         return jax.grad(chained_loss(EXACT, "workers"))(local, None, batch)
 
-    with pytest.raises(ValueError, match="'rest' are worker-local.*use jax.value"):
+    message = "'rest' are worker-local, but.*replicated.*use jax.value_and_grad"
+    with pytest.raises(ValueError, match=message):
         workers.spmd(step, in_specs=workers.spec)(batches(8))

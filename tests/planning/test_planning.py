@@ -574,8 +574,6 @@ def test_latencies_match_the_recorded_predictions(
 
     docs/planning.md quotes two of them.
     """
-    if jax.__version_info__ < (0, 12, 2):
-        pytest.skip("an earlier XLA has another model between nodes")
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))
     cluster = Cluster.parse(cluster)
     x = jax.ShapeDtypeStruct((cluster.num_devices, 2**22), jnp.float32)

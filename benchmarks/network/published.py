@@ -46,7 +46,8 @@ def table(rows: list[Row]) -> str:
     """Tabulate the ratios by size, collective and link, in Markdown."""
     ratios = [ratio(row) for row in rows]
     lines = [
-        "| predicted / measured | times | median | worst | within 25 % | within 2x |",
+        "| predicted / measured | measurements | median | worst "
+        "| within 25 % | within 2x |",
         "|---|--:|--:|--:|--:|--:|",
     ]
     for kind in (lambda _: "all", _size, lambda row: f"`{row['collective']}`", _link):

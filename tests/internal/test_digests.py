@@ -1,5 +1,8 @@
 """The digest of a traced program has all that it computes, and nothing else."""
 
+import sys
+import types
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -79,6 +82,15 @@ def test_code_that_the_program_does_not_show_is_named():
     own.def_abstract_eval(lambda x: x)
     found = digest(lambda x, y: jax.pure_callback(np.sin, x, own.bind(y)))
     assert found.opaque == {"own", "pure_callback"}
+
+
+def test_a_primitive_of_a_module_that_is_imported_later_is_known(monkeypatch):
+    assert not digest(jnp.add).opaque
+    module = types.ModuleType("bagua_jax.later")
+    module.primitive = Primitive("later")
+    module.primitive.def_abstract_eval(lambda x: x)
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    assert not digest(lambda x, y: module.primitive.bind(x)).opaque
 
 
 def test_an_array_has_one_digest_in_any_layout():

@@ -7,6 +7,7 @@ custom derivatives: digest the program after it is differentiated.
 
 import dataclasses
 import enum
+import functools
 import hashlib
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
@@ -112,7 +113,6 @@ class _Reader:
         self.has_float64 = False  # among its constants
         self.opaque: set[str] = set()
         self.files: set[str] = set()
-        self._known = _known_primitives()
         self._constants: dict[int, tuple[Any, str]] = {}  # the value keeps its address
 
     def program(self, body: forms.Body) -> str:
@@ -162,7 +162,7 @@ class _Reader:
             hidden = [x for x in hidden if not _is_function(x)]
         if name in ("random_seed", "random_wrap"):  # the key's type names the generator
             hidden = []
-        is_foreign = eqn.primitive not in self._known or name == "ffi_call"
+        is_foreign = not _is_known(eqn.primitive) or name == "ffi_call"
         if eqn.outvars and (hidden or is_foreign):
             self.opaque.add(name)
         if forms.has_effects(eqn):
@@ -198,12 +198,18 @@ def _type(aval: Any) -> str:
     return f"{getattr(aval, 'dtype', '')}{getattr(aval, 'shape', '')}"
 
 
-def _known_primitives() -> set[Primitive]:
-    """Return those of JAX and ours. What others compute is written in their rules."""
-    return {
-        value
-        for name, module in [*sys.modules.items()]
-        if name.startswith(("jax.", "bagua_jax."))
-        for value in [*getattr(module, "__dict__", {}).values()]
-        if isinstance(value, Primitive)
-    }
+_found_primitives: set[Primitive] = set()
+
+
+@functools.cache
+def _is_known(primitive: Primitive) -> bool:
+    """Return whether it is JAX's or ours. What others compute is in their rules."""
+    if primitive not in _found_primitives:  # its module may be newer than the search
+        _found_primitives.update(
+            value
+            for name, module in [*sys.modules.items()]
+            if name.startswith(("jax.", "bagua_jax."))
+            for value in [*getattr(module, "__dict__", {}).values()]
+            if isinstance(value, Primitive)
+        )
+    return primitive in _found_primitives

@@ -271,6 +271,18 @@ def test_a_section_in_another_form_is_refused_by_its_name(lab, fields, name):
     assert status == 2 and name in err
 
 
+@pytest.mark.parametrize("section", [0, True, "seed=0,1", ["seed"]])
+def test_a_run_refuses_a_sweep_that_is_no_mapping(lab, section):
+    status, _, err = lab.main("run", lab.config(sweep=section), "--check")
+    assert status == 2 and "sweep: must be a mapping" in err
+
+
+def test_a_sweep_without_lines_is_empty():
+    fields = BASE | {"algorithms": ["local_sgd"]}
+    without = config.parse_experiment(fields)
+    assert config.parse_experiment(fields | {"sweep": None}) == without
+
+
 def test_a_flag_replaces_the_values_of_the_configs_sweep(lab):
     section = {"seed": "0..2", "optimizer": {"learning_rate": [0.1, 0.2]}}
     names, _ = listed(lab, "--seed", "7", sweep=section)

@@ -75,6 +75,7 @@ class ExperimentConfig(Conditions):
                 "one of the two."
             )
         self._divide_the_batch()
+        self._check_the_sweep()
         if not self.algorithms:
             raise ConfigError(
                 "algorithms: must list at least one algorithm, got none. "
@@ -92,6 +93,16 @@ class ExperimentConfig(Conditions):
                     f"algorithms: {labels.count(label)} entries have the label "
                     f"{quote(label)}; give each its own label."
                 )
+
+    def _check_the_sweep(self) -> None:
+        if self.sweep is None:  # a section of YAML without lines
+            vars(self)["sweep"] = {}
+        is_mapping = isinstance(self.sweep, Mapping)
+        if not is_mapping or not all(isinstance(path, str) for path in self.sweep):
+            raise ConfigError(
+                "sweep: must be a mapping from fields to values, such as {seed: 0..4}; "
+                f"got {quote(self.sweep)}."
+            )
 
     def _divide_the_batch(self) -> None:
         """Derive ``batch_size`` as a default, so that other workers derive it again."""

@@ -106,17 +106,12 @@ def values(written: Any, where: str) -> list[Any] | tuple[str, float, float]:
     return found
 
 
-def _by_path(section: Any, above: str = "") -> dict[str, Any]:
+def _by_path(section: Mapping[str, Any], above: str = "") -> dict[str, Any]:
     """Read the ``sweep`` of a config, whose fields may be nested.
 
     >>> _by_path({"seed": {"values": [0, 1]}, "optimizer": {"momentum": [0, 0.9]}})
     {'seed': [0, 1], 'optimizer.momentum': [0, 0.9]}
     """
-    if not _has_fields(section):
-        raise ConfigError(
-            "sweep: must be a mapping from fields to values, such as {seed: 0..4}; got "
-            f"{quote(section)}."
-        )
     grid: dict[str, Any] = {}
     for key, written in section.items():
         path = above + key
@@ -147,7 +142,7 @@ def grid_of(config: ExperimentConfig, flags: Iterable[str] = ()) -> dict[str, An
     Raises:
         ConfigError: if one of them is not a mapping from fields to values.
     """
-    return _by_path(config.sweep or {}) | parse_grid(flags)
+    return _by_path(config.sweep) | parse_grid(flags)
 
 
 def require_plain_cohorts(grid: Mapping[str, Any]) -> None:

@@ -191,7 +191,8 @@ class Reader:
         text = re.sub(r"\\parbox\[.\]\{.*?\}|\\ragged\w+ |\\strut", "", text)
         text = re.sub(r"\$\{\}\\times 10\^\{(.*?)\}\$", r"e\1", text)
         text = re.sub(r"\\textbf|\\boldmath |[\\{}$^*]", "", text.replace(r"\pm", "±"))
-        rows = [x.strip().split(" & ") for x in text.splitlines() if " & " in x]
+        lines = [line for line in text.splitlines() if " & " in line]
+        rows = [[cell.strip() for cell in line.split(" & ")] for line in lines]
         # The columns of a wide table continue below, under another row of headers.
         starts = [k for k, row in enumerate(rows) if row[0] == rows[0][0]]
         for start, end in zip(starts, [*starts[1:], None], strict=True):

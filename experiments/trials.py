@@ -27,7 +27,7 @@ from bagua_jax.experiments._config import AlgorithmConfig, ExperimentConfig, Run
 from bagua_jax.experiments._config.participation import require_everyone
 from bagua_jax.experiments._reuse import ancestry, questions
 from bagua_jax.experiments._setup import catalog, optimizers
-from bagua_jax.experiments._step import evaluation, program, stepping
+from bagua_jax.experiments._step import evaluation, outer_model, program, stepping
 from bagua_jax.experiments._step.run_parts import RunParts
 from bagua_jax.experiments._step.step import model_state
 from bagua_jax.experiments._store import integrity
@@ -48,7 +48,7 @@ class Trial(NamedTuple):
     Attributes:
         rate: peak learning rate.
         steps: [k] steps after the common start at which it was evaluated, from 0.
-        losses: [k] test loss of the mean model.
+        losses: [k] test loss of the outer model, or else of the workers' mean.
         diverged: whether it ended early, because the loss was not finite.
         seconds: how long it took, with compilation.
         machine: the machine on which it ran.
@@ -160,6 +160,10 @@ class Trials:
         checks.try_out([run], self._task, data, print)
         return stepping.source_of(run, self._task, data, skipped=self.start_steps)
 
+    def _outer_field(self, run: Run) -> str:
+        axis_name = Workers.simulate(run.shape).axis_name
+        return outer_model.field_of(RunParts(run, self._task), axis_name)
+
     def _compile(self, run: Run) -> tuple[Any, Callable[..., Any], stepping.Source]:
         """Return the initial state, ``step(state, batch, factor)``, and the batches."""
         workers, task = Workers.simulate(run.shape), self._task
@@ -169,15 +173,19 @@ class Trials:
             rate = {(part, "learning_rate"): lambda count: factor * schedule(count)}
             return batched.with_inputs(run, rate)
 
+        def functions(factor):
+            plain = program.functions(RunParts(scaled(factor), task), workers.axis_name)
+            return outer_model.keeping_statistics(*plain, self._outer_field(run))
+
         def step(state, batch, factor):
-            _, train_step = program.functions(
-                RunParts(scaled(factor), task), workers.axis_name
-            )
+            _, train_step = functions(factor)
             return train_step(state, batch)[0]
 
         state = ancestry.started(self._common_start(run.seed)[0], scaled(1.0), task)
-        init, _ = program.functions(RunParts(scaled(1.0), task), workers.axis_name)
+        init, _ = functions(1.0)
         specs = workers.specs(init, jax.eval_shape(task.init, jax.random.key(0)))
+        if getattr(specs, "at_exchange", None) is not None:
+            state = outer_model.with_current_statistics(state)
         mapped = workers.spmd(step, in_specs=(specs, workers.spec, P()))
         lowered = mapped.lower(state, shards.batch(0), np.float32(1))
         return state, program.compile_once(lowered), shards
@@ -190,13 +198,21 @@ class Trials:
         state, step, shards = self._last_compiled[1]
         judge = evaluation.judge_of(run, self._task, shards.feed.batch_size)
         stacked = catalog.entry(run.algorithm.name).own_params
+        field = self._outer_field(run)
         steps, losses, loss = [], [], math.nan
         for end in [*range(0, run.steps, run._in_steps(run.eval_every)), run.steps]:
             for count in range(steps[-1] if steps else 0, end):
                 state = step(state, shards.batch(count), np.float32(factor))
             params, own = evaluation.judged_params(state), model_state(state)
+            outer = outer_model.of_state(state, field)
             loss = evaluation.measure(
-                judge, params, data.test, own, stacked=stacked, each_worker=False
+                judge,
+                params,
+                data.test,
+                own,
+                stacked=stacked,
+                outer=outer and (outer.params, outer_model.statistics(state)),
+                each_worker=False,
             )["eval/loss"]
             if not math.isfinite(loss):
                 break

@@ -24,8 +24,13 @@ FINDINGS = ROOT / "experiments" / "findings"
 
 
 @pytest.mark.release
-def test_a_trial_gives_the_same_losses_as_the_run_command(lab):
-    small = {"task": "digits", "where": "simulate"}
+@pytest.mark.parametrize(
+    "task",
+    ["digits", "tests.experiments.test_outer_model:normed"],
+    ids=["digits", "batch_norm"],
+)
+def test_a_trial_gives_the_same_losses_as_the_run_command(lab, task):
+    small = {"task": task, "where": "simulate"}
     small["algorithms"] = [{"name": "diloco", "local_steps": 3}]
     rate = {"name": "adam", "learning_rate": "cosine(0.01)"}
     own = config.load(

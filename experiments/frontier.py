@@ -472,7 +472,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--budget", type=int, default=BUDGET, help="tuning runs per method"
     )
-    parser.add_argument("--launcher", "-n", help=argparse.SUPPRESS)  # obsolete flag
     given, flags = parser.parse_known_args(argv)
     try:
         config = _load_config(given.config, flags)

@@ -15,7 +15,7 @@ from bagua_jax.experiments._reports.drawing.figures import drawing
 
 FIGURE = Path(__file__).parents[1] / "experiments" / "figures" / "published_losses.png"
 # From experiments/findings/side_by_side.md: 30,720 parameters, 8 workers, 30 steps.
-OURS = {"diloco": 1.1, "streaming_diloco": 4.0}
+OURS = {"diloco": 1.1, "streaming_diloco": 4.1}
 ROWS = [row for row in losses.published() if row.method in losses.LOCAL_STEPS]
 
 

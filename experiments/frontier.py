@@ -235,8 +235,8 @@ chooses the setting, and other seeds have no part in the choice.
 - Compression ratios, the number of local steps and the batch size are not tuned.
   PowerSGD and DeMo compress narrow matrices less than those of a large model.
 - Methods with AdamW inherit its moments; Muon and DeMo start without momentum.
-- If workers have different models, the loss is that of their mean. The exchange that
-  this mean needs is not counted.
+- A tuned method is scored by its outer model, if it has one. All other losses are those
+  of the workers' mean, and the exchange that this mean needs is not counted.
 - A method with fewer than 100 outer rounds is not ranked (128 for SparseLoCo, which
   sends one element in 64 per round). Short runs from scratch mostly show which method
   first leaves the plateau on which the model knows only pairs of characters.

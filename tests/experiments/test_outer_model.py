@@ -107,7 +107,8 @@ def test_other_methods_score_the_mean_of_their_workers(lab, name):
     run = train(lab, name, 7)
     _, arrays = checkpoint.newest(run.folder / "checkpoints")
     np.testing.assert_allclose(run.model(), arrays[".params"].mean(0), atol=1e-6)
-    assert np.diff(scores(run)).all() and "outer_model" not in run.summary
+    from_step_1 = scores(run)[1:]  # the first step of 0/1 Adam only finds a variance
+    assert np.diff(from_step_1).all() and "outer_model" not in run.summary
 
 
 @pytest.mark.release_except("theta")

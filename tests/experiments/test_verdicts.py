@@ -99,8 +99,10 @@ def test_each_condition_has_its_own_best_rate(made, compare, field, until):
         )
         for label, x, rate, seed in itertools.product("ab", (1, 2), (1, 2), (0, 1))
     ]
-    for run in runs:  # so the step of the target is known
-        run.metrics.insert(0, {"step": 39, "eval/loss": 9})
+    for run in runs:  # the step of the target is known, and a gets there first
+        first = 38 if run.summary["label"] == "a" else 39
+        reached = [run.metrics[0] | {"step": step} for step in range(first + 1, 41)]
+        run.metrics[:] = [{"step": first, "eval/loss": 9}, *reached]
     rows, legend, _ = compare(runs, "--best", *until)
     assert [row["final loss"] for row in rows] == ["1", "2", "1.25", "2.25"]
     assert [row["best"] for row in rows] == ["True", "True", "False", "False"]

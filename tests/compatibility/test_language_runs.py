@@ -18,8 +18,8 @@ def run(tmp_path, capsys, monkeypatch):
     stored_runs.unpack(release, tmp_path, language_runs.ARCHIVE)
     monkeypatch.chdir(tmp_path)
 
-    def run(name):
-        status = cli.main(["run", f"{name}.yaml", "--no-figures"])
+    def run(name, *flags):
+        status = cli.main(["run", f"{name}.yaml", "--no-figures", *flags])
         return status, " ".join(" ".join(capsys.readouterr()).split())
 
     return run
@@ -37,6 +37,9 @@ def test_a_stopped_run_goes_on_to_its_old_result(run, name):
     loss, folder = then.summary["eval/loss"], then.folder
     language_runs.interrupt(folder)
     status, said = run(name)
+    if name == "narrow":  # its result is corrected, so the user decides
+        assert status != 0 and "whatever compute said" in said, said
+        status, said = run(name, "--reuse")
     assert status == 0 and f"continues after step {language_runs.STOP}" in said, said
     tolerance = 2e-3 if name == "narrow" else 1e-5
     assert stored(name).summary["eval/loss"] == pytest.approx(loss, rel=tolerance)

@@ -222,7 +222,10 @@ class Defaults:
         self.name, self.top, self._capsys = name, top, capsys
         runs = stored_runs.unpack(HERE / version, top, stored_runs.DEFAULTS)
         (self.folder,) = runs.glob(f"defaults/{name}-*")
-        self.end = integrity.glance(self.folder / "summary.json")["eval/loss"]
+        # Its score is now the outer model's, but its workers' own losses are the same.
+        self.is_corrected = name == "streaming_diloco"
+        self._loss = "eval/loss_worker_max" if self.is_corrected else "eval/loss"
+        self.end = integrity.glance(self.folder / "summary.json")[self._loss]
 
     give = Runs.give
 
@@ -232,7 +235,7 @@ class Defaults:
 
     def ends(self) -> dict[Path, float]:
         found = self.folder.parent.glob(f"{self.name}-*/summary.json")
-        return {path.parent: integrity.glance(path)["eval/loss"] for path in found}
+        return {path.parent: integrity.glance(path)[self._loss] for path in found}
 
 
 @pytest.fixture
@@ -260,11 +263,13 @@ CHANGED_DEFAULTS = [
 @pytest.mark.parametrize("defaults", CHANGED_DEFAULTS, indirect=True, ids="-".join)
 @pytest.mark.parametrize("state", ["finished", "interrupted"])
 def test_the_command_keeps_the_default_that_a_run_began_with(defaults, state):
+    answer = ["--reuse"] if defaults.is_corrected else []
+    question = "its outer model" if answer else "an earlier version's default"
     if state == "interrupted":
         (defaults.folder / "summary.json").unlink()
-        assert "continues after step 6" in defaults.run("--no-figures")
+        assert "continues after step 6" in defaults.run("--no-figures", *answer)
     for _ in range(2):  # the first command has written the config in today's format
-        assert "an earlier version's default" in defaults.run(status=1)
+        assert question in defaults.run(status=1)
         said = defaults.run("--no-figures", "--reuse")
         assert "finished before" in said and "an earlier version began" in said
     assert defaults.ends() == {defaults.folder: pytest.approx(defaults.end, rel=1e-5)}

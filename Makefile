@@ -247,7 +247,8 @@ $(ON_A_GPU): pyproject.toml | $(BIN)/pip
 	touch $@
 
 $(DATA): $(EXPERIMENTS)
-	$(BIN)/python -m pip install --quiet --editable '.[testing]' hypothesis 'datasets[vision]'
+	$(BIN)/python -m pip install --quiet --editable '.[testing]' hypothesis \
+	    'datasets[vision]' 'tokenizers>=1'
 	touch $@
 
 $(DEV): pyproject.toml | $(BIN)/pip

@@ -41,7 +41,7 @@ OPENINGS = {
     for first in page.of("python")[:1]
     if ">>> " not in first.text
     and first.name not in page.programs()
-    and Path(name).stem not in [*TUTORIALS, "runs"]
+    and Path(name).stem not in [*TUTORIALS, "runs", "tasks"]
 }
 
 

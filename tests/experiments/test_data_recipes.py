@@ -1,5 +1,9 @@
 """The recipes of docs/tasks.md for data that have no reader in the package."""
 
+import json
+import runpy
+import types
+
 import numpy as np
 import pytest
 from pages import Page
@@ -29,6 +33,20 @@ def test_a_mapped_file_of_tokens_trains_without_a_copy(lab, accuracy):
     assert accuracy("tokens", arguments) == 1
     data = tasks.load(f"tokens:task({arguments})").data(0, 4)
     assert all(x.filename for x in data.train.values())
+
+
+def test_a_text_becomes_files_of_tokens(tmp_path, monkeypatch):
+    tokenizers = pytest.importorskip("tokenizers")
+    model = {"type": "BPE", "vocab": {"a": 0, "b": 1, "ab": 50_256}, "merges": ["a b"]}
+    tokenizer = tokenizers.Tokenizer.from_str(json.dumps({"model": model}))
+    without_download = types.SimpleNamespace(from_pretrained=lambda name: tokenizer)
+    monkeypatch.setattr(tokenizers, "Tokenizer", without_download)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "tokenize_text.py").write_text(PAGE.code("tokenize_text.py"))
+    (tmp_path / "text.txt").write_text("baaba")
+    runpy.run_path("tokenize_text.py")["main"]("text.txt", shard=3)
+    files = sorted(tmp_path.glob("tokens/train_*.bin"))
+    assert [np.fromfile(x, np.uint16).tolist() for x in files] == [[1, 0, 50_256], [0]]
 
 
 def test_a_data_set_of_hugging_face_trains_on_its_writers(lab, accuracy, monkeypatch):

@@ -29,7 +29,7 @@ from bagua_jax.experiments._reuse import ancestry, questions
 from bagua_jax.experiments._setup import catalog, optimizers
 from bagua_jax.experiments._step import evaluation, outer_model, program, stepping
 from bagua_jax.experiments._step.run_parts import RunParts
-from bagua_jax.experiments._step.step import model_state
+from bagua_jax.experiments._step.step import StatefulTrainState, model_state
 from bagua_jax.experiments._store import integrity
 from bagua_jax.experiments._train import batched, checks, train
 
@@ -184,7 +184,7 @@ class Trials:
         state = ancestry.started(self._common_start(run.seed)[0], scaled(1.0), task)
         init, _ = functions(1.0)
         specs = workers.specs(init, jax.eval_shape(task.init, jax.random.key(0)))
-        if getattr(specs, "at_exchange", None) is not None:
+        if isinstance(state, StatefulTrainState) and specs.at_exchange is not None:
             state = outer_model.with_current_statistics(state)
         mapped = workers.spmd(step, in_specs=(specs, workers.spec, P()))
         lowered = mapped.lower(state, shards.batch(0), np.float32(1))

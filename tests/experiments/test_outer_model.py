@@ -107,8 +107,10 @@ def test_other_methods_score_the_mean_of_their_workers(lab, name):
     run = train(lab, name, 7)
     _, arrays = checkpoint.newest(run.folder / "checkpoints")
     np.testing.assert_allclose(run.model(), arrays[".params"].mean(0), atol=1e-6)
-    from_step_1 = scores(run)[1:]  # the first step of 0/1 Adam only finds a variance
-    assert np.diff(from_step_1).all() and "outer_model" not in run.summary
+    changes = np.diff(scores(run)) != 0
+    waits = name.startswith("zero_one_adam")  # its first step only finds a variance
+    assert changes.tolist() == [not waits, *[True] * 6]
+    assert "outer_model" not in run.summary
 
 
 @pytest.mark.release_except("theta")
